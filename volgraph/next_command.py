@@ -103,6 +103,8 @@ def commands_in(advice: str, names: Collection[str], spec: SpecWords) -> Iterato
         yield NextCommand(spec.command("heal"), "lists the lost files, and the command that removes their names")
     if _says(advice, "heal copies and removes what differs"):
         yield NextCommand(spec.command("heal"), "copies what is missing, and removes surplus copies last")
+    if _says(advice, "balance gives them more"):
+        yield NextCommand(spec.command("balance"), "moves these files to the disks of their pattern")
     if _says(advice, "heal goes on"):
         yield NextCommand(spec.command("heal"), "goes on")
 

@@ -122,13 +122,9 @@ async def test_two_servers_let_in_who_knows_the_password(tmp_path: Path) -> None
                 pass
 
 
-def test_old_disks_become_one_tree_with_each_photo_twice(tmp_path: Path) -> None:
-    disks = {
-        "red": {"2019/a.JPG": b"1", "letter.txt": b"2"},
-        "blue": {"2019/b.jpg": b"3"},
-        "black": {"songs/s.mp3": b"4", "2020/c.jpg": b"5"},
-        "home-names": dict[str, bytes](),
-    }
+def home_of(tmp_path: Path, **disks: dict[str, bytes]) -> str:
+    """The spec of the example, over disks that have these files."""
+    (tmp_path / "home-names").mkdir()
     for disk, files in disks.items():
         (tmp_path / disk).mkdir()
         for name, data in files.items():
@@ -137,14 +133,56 @@ def test_old_disks_become_one_tree_with_each_photo_twice(tmp_path: Path) -> None
     spec = tmp_path / "home.vol"
     text = (EXAMPLES / "home.vol").read_text()
     spec.write_text(re.sub(r"directory /\w+/", f"directory {tmp_path}/", text))
-    for command in (["heal", "--adopt", str(spec)], ["balance", str(spec)]):
-        assert main(command) == 0
+    return str(spec)
 
-    with volgraph.open_sync(str(spec)) as vol:
+
+def test_old_disks_become_one_tree_with_each_photo_twice(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    disks = {
+        "red": {"2019/a.JPG": b"1", "letter.txt": b"2"},
+        "blue": {"2019/b.jpg": b"3"},
+        "black": {"songs/s.mp3": b"4", "2020/c.jpg": b"5"},
+    }
+    spec = home_of(tmp_path, **disks)
+
+    assert main(["heal", "--adopt", spec]) == 0
+    assert f"1 file has fewer copies than the pattern asks for. To make them: volgraph balance {spec}" in said(capsys)
+    assert main(["status", "--check", spec]) == 1
+    main(["status", spec])
+    assert f"volgraph balance {spec}" in said(capsys)
+    assert main(["balance", spec]) == 0
+    assert main(["status", "--check", spec]) == 0
+
+    with volgraph.open_sync(spec) as vol:
         for name, data in [each for files in disks.values() for each in files.items()]:
             assert vol.read_bytes(f"/{name}") == data
     for disk in ("red", "blue"):
         assert {path.name for path in (tmp_path / disk).rglob("*.[jJ]*")} == {"a.JPG", "b.jpg", "c.jpg"}
+
+
+def test_a_file_loses_a_copy_only_on_request(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    spec = home_of(tmp_path, red={"letter.txt": b"dear"}, blue={"a.jpg": b"1"}, black={"s.mp3": b"2"})
+    assert main(["heal", "--adopt", spec]) == 0
+    assert "fewer copies" not in said(capsys)
+
+    assert main(["balance", spec]) == 0
+    assert f"volgraph balance --fewer-copies {spec}" in said(capsys)
+    assert {path.parent.name for path in tmp_path.glob("[rb]*/letter.txt")} == {"red", "blue"}
+    assert main(["balance", "--fewer-copies", spec]) == 0
+    assert {path.parent.name for path in tmp_path.glob("[rb]*/letter.txt")} == {"black"}
+
+
+def test_a_backup_on_another_disk_stays(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    red, black = {"a.txt": b"same", "b.txt": b"one"}, {"a.txt": b"same", "b.txt": b"two"}
+    assert main(["heal", "--adopt", home_of(tmp_path, red=red, blue={"c.jpg": b"1"}, black=black)]) == 0
+
+    told = said(capsys)
+    assert "(as a.from-black.txt, with the same bytes)" in told
+    assert "(as b.from-black.txt)" in told
+    assert (tmp_path / "black/a.from-black.txt").read_bytes() == b"same"
+
+
+def said(capsys: pytest.CaptureFixture[str]) -> str:
+    return capsys.readouterr().out
 
 
 def free_tens() -> int:

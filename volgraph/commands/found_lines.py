@@ -27,6 +27,8 @@ def found_lines(found: Sequence[Finding], spec: SpecWords, path: str = "/", limi
             yield "    if it was not mounted, mount it, and then type:"
             yield from (f"    {command}" for command in (spec.command("heal", "--accept", name), adopt))
             continue
+        if each.kind == "few":
+            continue
         shown[each.kind] += 1
         if shown[each.kind] > limit:
             continue
@@ -45,11 +47,14 @@ def found_lines(found: Sequence[Finding], spec: SpecWords, path: str = "/", limi
         yield f"If the disk with the contents does not come back, this removes {names}: {remove}"
     if any(each.kind == "stray" for each in found):
         yield f"To enter the strays into the volume: {adopt}"
+    for few in (each.note for each in found if each.kind == "few"):
+        files = "1 file has" if few == "1" else f"{few} files have"
+        yield f"{files} fewer copies than the pattern asks for. To make them: {spec.command('balance')}"
 
 
 def is_left(found: Sequence[Finding]) -> bool:
     """Whether anything is left for a person to do."""
-    return any(each.kind not in ("adopted", "discarded", "empty") for each in found)
+    return any(each.kind not in ("adopted", "discarded", "empty", "few") for each in found)
 
 
 def found_as_json(found: Sequence[Finding]) -> list[dict[str, Any]]:

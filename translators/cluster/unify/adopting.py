@@ -18,24 +18,23 @@ from .same_files import is_there_already
 from .strays import free_name
 
 TARGET_BYTES_MAX = 4096
-SAME = "the same file is there already"
 
 
 async def adopt_file(members: Members, child: Translator, loc: Loc) -> str:
-    """Returns the new name, or "" if it has kept its own; `SAME`: the volume has the same file there already, and this
-    one was removed."""
+    """Returns the new name, or "" if it has kept its own. A file that the volume has already is entered, too: it may be
+    the only backup that a person has."""
     async with locked(members, (loc,)):
         iatt = await _with_gfid(members, child, loc)
         if await is_at(members, members.namespace, iatt.gfid, loc):
             return ""  # a program has made the file just now
-        if await is_there_already(members, child, loc, iatt):
-            await child.unlink(members.own_call(), loc)
-            return SAME
-        place = await _free_place(members, child, loc)
+        place, is_equal = await _free_place(members, child, loc), False
         if place != loc:
+            is_equal = await is_there_already(members, child, loc, iatt)
             await child.rename(members.own_call(), loc, place)
         await _enter(members, child, place, iatt)
-    return "" if place == loc else f"as {place.name.decode(errors='replace')}"
+    if place == loc:
+        return ""
+    return f"as {place.name.decode(errors='replace')}{', with the same bytes' if is_equal else ''}"
 
 
 async def adopt_directory(members: Members, child: Translator, loc: Loc) -> str:

@@ -31,7 +31,7 @@ from . import directory_heal
 from .copies_kept import copies_kept
 from .copying import STAGING, clear_staging
 from .holders import entry_at
-from .known_disks import note_misplaced, set_draining
+from .known_disks import note_too_few_copies, set_draining
 from .labels import Label
 from .looking import look_at_disks
 from .looking_over import LookingOver
@@ -127,8 +127,8 @@ async def balance(
                 await Moving(members, child, balancing.targets, placed, report, moved, at_once=1).run()
                 moved.more_copies += len(balancing.stay)
         await clear_staging(members)
-    if not (moved.left or moved.more_copies or members.children_away):
-        await note_misplaced(members, 0)
+    if not (moved.left or members.children_away):
+        await note_too_few_copies(members, False)
     return moved
 
 
@@ -149,8 +149,8 @@ class Balancing:
             order = await _emptier(self.scheduler, self.source, order)
         if self.fewer_copies:
             return order
-        copies = copies_kept(self.source)
-        safe = [child for child in order if copies_kept(child) >= copies]
+        name = file.loc.name
+        safe = [child for child in order if copies_kept(child, name) >= copies_kept(self.source, name)]
         if is_misplaced and not safe:
             self.stay.add(file.gfid)
         return safe

@@ -202,11 +202,10 @@ async def read_draining(members: Members) -> None:
 
 
 async def _list(members: Members) -> list[Disk] | None:
-    call = members.own_call({members.disks_key: 0, members.lost_key: 0, members.misplaced_key: 0})
+    call = members.own_call({members.disks_key: 0, members.lost_key: 0, members.few_key: 0})
     found = (await members.namespace.lookup(call, ROOT_LOC)).xdata or {}
     members.may_have_lost = bool(found.get(members.lost_key))
-    misplaced = bytes(found.get(members.misplaced_key, b""))
-    members.misplaced = int(misplaced) if misplaced.isdigit() else 0
+    members.has_too_few_copies = bool(found.get(members.few_key))
     return decoded(found.get(members.disks_key))
 
 
@@ -221,16 +220,15 @@ async def nothing_is_lost(members: Members) -> None:
         members.may_have_lost = False
 
 
-async def note_misplaced(members: Members, files: int) -> None:
-    """So many files are not on the children that their pattern names."""
-    if files == members.misplaced:
+async def note_too_few_copies(members: Members, are_too_few: bool) -> None:
+    """Note whether files have fewer copies than their pattern asks for. Every later program then tells it."""
+    if are_too_few == members.has_too_few_copies:
         return
-    call, key = members.own_call(), members.misplaced_key
-    if files:
-        await members.namespace.setxattr(call, ROOT_LOC, {key: b"%d" % files})
+    if are_too_few:
+        await members.namespace.setxattr(members.own_call(), ROOT_LOC, {members.few_key: b"1"})
     else:
-        await members.namespace.removexattr(call, ROOT_LOC, key)
-    members.misplaced = files
+        await members.namespace.removexattr(members.own_call(), ROOT_LOC, members.few_key)
+    members.has_too_few_copies = are_too_few
 
 
 # --- the ids on the roots --------------------------------------------------------------------------------------------

@@ -20,12 +20,11 @@ from volgraph.graph.whole_listing import entries_of
 
 from ..file_names import is_kept_version
 from . import directory_heal
-from .adopting import SAME, adopt_directory, adopt_file
-from .copies_kept import copies_kept
+from .adopting import adopt_directory, adopt_file
 from .copying import STAGING, clear_staging
 from .hidden import is_hidden
 from .holders import find
-from .known_disks import note_misplaced, nothing_is_lost
+from .known_disks import note_too_few_copies, nothing_is_lost
 from .labels import Label, label_of, write_label
 from .locking import locked
 from .looking import look_at_disks
@@ -40,10 +39,9 @@ from .transaction import read_settled
 
 @frozen
 class Finding:
-    """`kind`: `stray`, `double` or `lost` for what is left to a person; `adopted` for a stray that was entered; `same`
-    for one that was removed, as the volume had the same file; `misplaced` for the number of files that were entered,
-    and are not on the children of their pattern; `discarded` for a lost file of which the name was removed; `empty` for
-    children without files while a namespace was built."""
+    """`kind`: `stray`, `double` or `lost` for what is left to a person; `adopted` for a stray that was entered; `few`
+    if files were entered that have fewer copies than their pattern asks for, with their number in `note`; `discarded`
+    for a lost file of which the name was removed; `empty` for children without files while a namespace was built."""
 
     kind: str
     path: bytes
@@ -64,13 +62,13 @@ class LookingOver:
     """False: only report."""
     discard: bool = False
     """Remove the names of lost files, as a person has decided."""
-    would_place: Callable[[Translator, Loc], Awaitable[bool]] | None = None
-    """Would a new file of this name go to this child? None: to any."""
+    has_too_few: Callable[[Translator, Loc], Awaitable[bool]] | None = None
+    """Has a file of this name fewer copies on this child than a new one would get?"""
     found: list[Finding] = attrs.field(factory=list)
     _missing: dict[Gfid, tuple[Loc, bytes, Label | None]] = attrs.field(factory=dict)
     """Files that no child has under their name, with their paths."""
-    _misplaced: int = 0
-    """How many files were entered where the policy would not put them."""
+    _too_few: int = 0
+    """How many such files were entered."""
     _elsewhere: dict[Gfid, list[tuple[Translator, Loc, bytes]]] = attrs.field(factory=dict)
     """Where children have files that the namespace has under another name: the child, the place and its path."""
 
@@ -102,10 +100,10 @@ class LookingOver:
             await pay(members)  # directories that were missing are there
         await self._put_in_place()
         await self._enter_further_names()
-        if self._misplaced:
-            self._report("misplaced", self.below, note=f"{self._misplaced:,}")
+        if self._too_few:
+            self._report("few", self.below, note=f"{self._too_few:,}")
             with suppress(OSError):
-                await note_misplaced(members, members.misplaced + self._misplaced)
+                await note_too_few_copies(members, True)
         is_complete = self.change and self.below == b"/" and not members.children_away
         if is_complete and not any(each.kind in ("lost", "failed") for each in self.found):
             with suppress(OSError):
@@ -249,8 +247,7 @@ class LookingOver:
     ) -> bool:
         """Report what only a child has, or adopt it. True if something was adopted."""
         adopted = False
-        # Of equal files, the one with the most copies stays.
-        for child, entries in sorted(there.items(), key=lambda each: -copies_kept(each[0])):
+        for child, entries in there.items():
             for name, entry in entries.items():
                 known, gfid = names.get(name), _gfid(entry)
                 if known is not None and (
@@ -266,11 +263,10 @@ class LookingOver:
                 elif self._is_wanted(at) and (self.adopt or (self.change and is_kept_version(name))):
                     adopt = adopt_directory if entry.kind == DIRECTORY else adopt_file
                     try:
-                        note = await adopt(self.members, child, loc)
-                        self._report("same" if note == SAME else "adopted", at, (child,), note)
-                        if self.would_place is not None and entry.kind != DIRECTORY and note != SAME:
-                            self._misplaced += not await self.would_place(child, loc)
+                        self._report("adopted", at, (child,), await adopt(self.members, child, loc))
                         adopted = True
+                        if self.has_too_few is not None and entry.kind != DIRECTORY:
+                            self._too_few += await self.has_too_few(child, loc)
                     except OSError as error:
                         self._report("failed", at, (child,), str(error))
                 else:

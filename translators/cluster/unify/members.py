@@ -72,9 +72,9 @@ class Members:
         """The xattr of a debt (see debts.py)."""
         self.lost_key = f"trusted.volgraph.disks-lost.{unify.name}"
         """An xattr of the namespace's root, there while `may_have_lost` is true."""
-        self.misplaced_key = f"trusted.volgraph.disks-misplaced.{unify.name}"
-        """An xattr of the namespace's root, with the number in `misplaced`."""
-        of_disks = (self.disks_key, self.disk_key, self.lost_key, self.misplaced_key)
+        self.few_key = f"trusted.volgraph.disks-few.{unify.name}"
+        """An xattr of the namespace's root, there while `has_too_few_copies` is true."""
+        of_disks = (self.disks_key, self.disk_key, self.lost_key, self.few_key)
         self.own_keys = frozenset((self.intent_key, self.label_key, self.debt_key, *of_disks))
         """Callers can neither see nor change these."""
         self.inodes: Inodes[InodeState] = Inodes(InodeState)
@@ -106,8 +106,8 @@ class Members:
         """Those of which all files have gone."""
         self.may_have_lost = False
         """A disk was given up, and no heal has found since that all files are there."""
-        self.misplaced = 0
-        """How many files were entered on other children than their pattern names, since the last full `balance`."""
+        self.has_too_few_copies = False
+        """Files were entered from a single disk though their pattern names a mirror, and no `balance` has moved all."""
         self.kept_out: dict[str, str] = {}
         """By the name of a child that is up and takes no part, the reason."""
         self.namespace_trusted = False

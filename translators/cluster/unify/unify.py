@@ -49,6 +49,7 @@ from volgraph.translators.storage.missed_record import is_meant
 
 from ..one_reply import reply_of_all, total_space
 from . import attributes, directory_heal, listing, moving, names, suspicion
+from .copies_kept import has_too_few
 from .emptying import Moved, Report, balance, drain, undo_drain
 from .glancing import glance
 from .hidden import listed
@@ -80,9 +81,6 @@ SELF_HEAL_ON = ("on", "yes", "true", "enable", "1", "foreground", "background")
 
 
 CASES_HINT = "write patterns with their children, such as *.jpg:a;*.mp3:b,c"
-
-
-MISPLACED = "files that a disk had before are not on the disks of their pattern"
 
 
 def _scheduler_known(name: str) -> str:
@@ -257,8 +255,8 @@ class Unify(OnePlace):
         ]
         if self.members.may_have_lost:
             troubles.append("files of a disk that was given up may be lost (heal lists them)")
-        if self.members.misplaced:
-            troubles.append(f"{MISPLACED} ({self.members.misplaced} files; balance moves them there)")
+        if self.members.has_too_few_copies:
+            troubles.append("files that a disk had before have too few copies (balance gives them more)")
         return ", ".join(filter(None, [self.state.value, *troubles]))
 
     def _told_of_drained(self, name: str) -> str:
@@ -283,8 +281,8 @@ class Unify(OnePlace):
     ) -> list[Finding]:
         """Compare the namespace with the children (see looking_over.py). With `adopt`, enter what only a child has.
         With `discard`, remove the names of lost files."""
-        would_place = self._would_place if self.scheduler == "switch" else None
-        looking = LookingOver(self.members, adopt, below, keep, change, discard, would_place)
+        too_few = self._has_too_few if self.scheduler == "switch" else None
+        looking = LookingOver(self.members, adopt, below, keep, change, discard, too_few)
         return await self.tasks.start(looking.run())
 
     async def has_entered(self, gfid: Gfid) -> bool:
@@ -314,8 +312,11 @@ class Unify(OnePlace):
         children that keep fewer copies."""
         return await balance(self.members, self._scheduler, report, moved or Moved(), fewer_copies)
 
-    async def _would_place(self, child: Translator, loc: Loc) -> bool:
-        return child in await self._scheduler.order(loc)
+    async def _has_too_few(self, child: Translator, loc: Loc) -> bool:
+        try:
+            return has_too_few(child, await self._scheduler.order(loc), loc.name)
+        except OSError:  # no child takes such files now
+            return False
 
     async def _look_again(self) -> None:
         """While a child is kept out: another client may accept its disk."""
