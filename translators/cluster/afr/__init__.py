@@ -66,6 +66,7 @@ children: which children take part
 healing: how copies become equal again
     crawl                finds what needs a heal, and runs the heals
     small_files, simple_files    heal many small files at once, and say which ones are simple enough
+    missing_files                make small files that a copy lacks, with their contents
     one_object           heals one object: contents, attributes and names, each under its lock
     healing              the steps that these share: look, blame, lock, take blame back
     names                heals the names of a directory

@@ -18,6 +18,8 @@ One mark is about the copy that bears it. While a heal writes a file on a disk, 
 missed earlier ones, that copy is neither the old file nor the new one: it may be full of zeros. So it says itself that
 it is not complete, under `trusted.afr.<name of the afr>.volgraph-incomplete`. The mark is set before the first byte
 changes, and goes when all bytes are synced. Without it, nothing on that disk would tell once the good copies are away.
+A copy that a heal has made together with its bytes counts 2^16 there. Nothing else on record says that these bytes are
+the volume's, and not a person's.
 
 Some copies of a file are to hold no bytes (see `stand_ins`). Every copy says so of each of them, by 2^30 in its data
 counter. A program that does not know this takes it for blame: it reads no such copy, and fills it when it heals. Here
@@ -41,6 +43,7 @@ COUNTERS = struct.Struct(">3I")
 MOVED_SUFFIX = ".volgraph-moved"
 ZEROS = bytes(COUNTERS.size)
 STANDS_IN_COUNT: int = COUNTERS.unpack(STANDS_IN)[0]
+MADE_WHOLE = 1 << 16
 NOBODY: frozenset[int] = frozenset()
 
 
@@ -274,6 +277,11 @@ class Record:
     def marks(self, keys: Keys) -> dict[str, Counters]:
         """What this copy says of all copies, by key."""
         return dict(zip(keys.pending, self.pending, strict=True)) | self.dirty_marks(keys)
+
+    @property
+    def was_made_whole(self) -> bool:
+        """Has a heal made this copy with its bytes, and not come to its end?"""
+        return self.incomplete[Kind.DATA] >= MADE_WHOLE
 
     @property
     def accuses(self) -> bool:

@@ -104,7 +104,7 @@ async def missed_at(afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes) -> Map
 async def is_what_it_missed(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stood) -> bool:
     """Does a copy still hold what is on record of a name? The volume may have changed the contents of a file there
     since. Then the record of the file itself tells what they were when it was removed; or the copy says that a heal has
-    begun to write it."""
+    made it."""
     if await afr.clocks.is_still(child, iatt, stood):
         return True
     if stood == LACKED:
@@ -112,13 +112,13 @@ async def is_what_it_missed(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stoo
     at_last = (await missed_by_copies(afr, afr.copies.own_call(), iatt.gfid)).get(b"", {}).get(child)
     if at_last is not None and await afr.clocks.is_still(child, iatt, at_last):
         return True
-    return iatt.is_file and iatt.gfid == stood.gfid and await _is_incomplete(afr, child, iatt.gfid)
+    return iatt.is_file and iatt.gfid == stood.gfid and await _was_made_whole(afr, child, iatt.gfid)
 
 
-async def _is_incomplete(afr: ReplicaSet, child: int, gfid: Gfid) -> bool:
+async def _was_made_whole(afr: ReplicaSet, child: int, gfid: Gfid) -> bool:
     asking = afr.copies.own_call().with_xdata({afr.copies.keys.incomplete: COUNTERS.size})
     found = await afr.children[child].lookup(asking, Loc(gfid))
-    return any(Record.read(afr.copies.keys, found.xdata).incomplete)
+    return Record.read(afr.copies.keys, found.xdata).was_made_whole
 
 
 async def missed_nothing_at(

@@ -161,8 +161,8 @@ async def _changed_by_hand(healing: Healing, source: int, sinks: Collection[int]
     edited, equal = list[int](), set[int]()
     for child in sorted(sinks):
         files = {each: healing.copies[each].iatt for each in (source, child)}
-        if any(healing.copies[child].record.incomplete):
-            continue  # the volume has written it
+        if healing.copies[child].record.was_made_whole:
+            continue
         if child in stood and not await healing.afr.clocks.is_still(child, files[child], stood[child]):
             compared = await compare_bytes(healing.afr, healing.call, files)
             if compared.alike:

@@ -32,7 +32,7 @@ from volgraph.graph.lazy_attrs import define, frozen
 from volgraph.graph.stamps import Stamp, stamped
 from volgraph.graph.whole_files import WholeFile
 
-from ..changelog import NONE, Kind, Record, one_change, packed
+from ..changelog import MADE_WHOLE, NONE, Kind, Record, packed
 from ..replica_set import ReplicaSet
 from ..verdict import Copy
 from .healing import Healing, Run
@@ -121,14 +121,15 @@ class MissingFiles(Batch):
         source = healing.copies[min(need.sources)].iatt
         for sink in sinks:
             nothing = [NONE] * len(self.afr.copies.keys.pending)
-            healing.found[sink] = Copy(source, Record(nothing, incomplete=one_change(Kind.DATA)))
+            healing.found[sink] = Copy(source, Record(nothing, incomplete=(MADE_WHOLE, 0, 0)))
         healing.blamed |= sinks
         return True
 
     def _make_whole(self, file: SmallFile, to: Answers[Any]) -> None:
         need, source = file.need, file.healing.copies[min(file.need.sources)].iatt
         new = WholeFile(need.data or b"", source.uid, source.gid, source.atime_ns, source.mtime_ns)
-        xattrs = {"gfid-req": source.gfid, self.afr.copies.keys.incomplete: packed(Kind.DATA, 1), **new.xdata}
+        mark = {self.afr.copies.keys.incomplete: packed(Kind.DATA, MADE_WHOLE)}
+        xattrs = {"gfid-req": source.gfid, **mark, **new.xdata}
         place = self._missing[source.gfid].place
         for child, own in sorted(need.xattrs.items()):
             making = stamped(self.call.with_xdata({**own, **xattrs}), source.ctime_ns, Stamp.ALL)

@@ -233,8 +233,8 @@ class Batch:
         pages = [answer.value.values.get(MISSED_KEY) for answer in file.answers if answer.value is not None]
         entries = [entry for page in pages for entry in unpack(page) if not entry.name]
         for child in self._with_old_bytes(file):
-            if any(file.healing.copies[child].record.incomplete):
-                continue  # the volume has written it
+            if file.healing.copies[child].record.was_made_whole:
+                continue
             known = (copy_tag(self.afr.copies.keys.pending[child]), EVERY_COPY)
             stood = sorted((entry.stood for entry in entries if entry.copy in known), key=lambda each: not each.is_ours)
             if stood and not await self.afr.clocks.is_still(child, file.healing.copies[child].iatt, stood[0]):
