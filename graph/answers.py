@@ -52,12 +52,14 @@ class Answers(Generic[R]):
     `all()` again: no reply is lost.
     """
 
-    __slots__ = ("_bug", "_on_the_way", "outcomes")
+    __slots__ = ("_bug", "_on_the_way", "flawless", "outcomes")
 
     def __init__(self) -> None:
         self.outcomes: list[Outcome[R]] = []
         self._on_the_way: list[tuple[Outcome[R], Awaitable[R]]] = []
         self._bug: Exception | None = None
+        self.flawless = True
+        """Every child has succeeded, and none has made its caller wait."""
 
     @property
     def complete(self) -> bool:
@@ -86,7 +88,11 @@ class Answers(Generic[R]):
             if type(answer) is ReadyReply:
                 outcome.value = answer.value
             else:
-                self._on_the_way.append((outcome, started(answer, child.tasks)))
+                self._await(outcome, answer)
+
+    def _await(self, outcome: Outcome[R], answer: Awaitable[R]) -> None:
+        self.flawless = False
+        self._on_the_way.append((outcome, started(answer, outcome.child.tasks)))
 
     def expect(self, child: Translator, answer: Awaitable[R]) -> None:
         """Add a child whose fop was called elsewhere; `answer` is what the fop returned."""
@@ -95,7 +101,7 @@ class Answers(Generic[R]):
         if isinstance(answer, ReadyReply):
             outcome.value = answer.value
         else:
-            self._on_the_way.append((outcome, started(answer, child.tasks)))
+            self._await(outcome, answer)
 
     def missing(self) -> list[tuple[Outcome[R], ReplyFuture[R]]]:
         """Take in the replies that have come, without waiting. Returns those that have not, with their futures."""
@@ -136,6 +142,7 @@ class Answers(Generic[R]):
         return self.outcomes
 
     def _failed(self, outcome: Outcome[R], error: Exception) -> None:
+        self.flawless = False
         if isinstance(error, OSError):
             if error.errno in _NO_ROOM:
                 _name_child(error, outcome.child)

@@ -220,6 +220,31 @@ def pack_standing(name: bytes, iatt: Iatt) -> bytes:
     return _packed(name, EVERY_COPY.encode(), _text(iatt.gfid, size, mtime_ns))
 
 
+class Standing(Mapping[str, bytes]):
+    """The xdata of a reply that tells which objects a change has removed and moved. The value is packed only if it is
+    read: a mirror reads it when a copy has missed the change."""
+
+    __slots__ = ("_gone", "_moved")
+
+    def __init__(self, gone: Iatt | None, moved: Iatt | None) -> None:
+        self._gone, self._moved = gone, moved
+
+    def __getitem__(self, key: str) -> bytes:
+        if key != STOOD_KEY:
+            raise KeyError(key)
+        named = ((b"", self._gone), (MOVED, self._moved))
+        return b"".join([pack_standing(name, iatt) for name, iatt in named if iatt is not None])
+
+    def __contains__(self, key: object) -> bool:
+        return key == STOOD_KEY
+
+    def __iter__(self) -> Iterator[str]:
+        return iter((STOOD_KEY,))
+
+    def __len__(self) -> int:
+        return 1
+
+
 def _packed(name: bytes, copy: bytes, stood: str) -> bytes:
     return _LENGTHS.pack(len(name), len(copy), len(stood)) + name + copy + stood.encode()
 

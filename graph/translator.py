@@ -28,6 +28,7 @@ PASSING_BY = frozenset(("glance", "lookup_along"))
 """The methods that tell what a lookup would find, without a lookup of each name."""
 FOPS_ON_FILES = frozenset(("create", "open", "readv", "writev", "fsetattr", "flush"))
 """The fops that are saved, or come without an open before, where `whole_files` is true."""
+FOPS_THAT_OPEN = frozenset(("create", "open", "opendir", "relay"))
 IN_SPEC = "in the spec"
 """How a `way_back` says where a person corrects something. The commands put the name of the spec in its place."""
 ELSEWHERE = f"if it is elsewhere now, correct its directory {IN_SPEC}"
@@ -120,6 +121,9 @@ class Translator(Fops):
     waits_in_any_task: ClassVar[bool] = False
     """True if the fops begin no time limit and no cancel scope, which belong to one task: then a caller may call a fop
     in one task and await the answer in another one."""
+    gives_back_fds: ClassVar[bool] = False
+    """True if a fop that opens an fd leaves nothing open when it fails, or when its caller is cancelled. Then a caller
+    needs no task that waits for its end."""
     exchanges_child: ClassVar[bool] = False
     """True if the node may put others in the place of its only child while the graph is open."""
     bytes_at_once: ClassVar[int] = 0
@@ -145,6 +149,8 @@ class Translator(Fops):
         if "lookup" in vars(cls):
             for name in PASSING_BY - vars(cls).keys():
                 setattr(cls, name, getattr(Translator, name))
+        if FOPS_THAT_OPEN & vars(cls).keys() and "gives_back_fds" not in vars(cls):
+            cls.gives_back_fds = False
         cls._hands_all_on = all(getattr(cls, name) is getattr(Translator, name) for name in ("relay", *FOPS))
         if FOPS_ON_FILES & vars(cls).keys() and "whole_files" not in vars(cls):
             cls.whole_files = Translator.whole_files  # type: ignore[method-assign]

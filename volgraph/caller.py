@@ -119,7 +119,7 @@ class Caller:
 
     def making(self) -> Call:
         """The call of a fop that makes an object, or that may find one without a gfid: it has the gfid to be given."""
-        return self.asking({"gfid-req": self.graph.seams.new_gfid()})
+        return self.call.with_xdata({"gfid-req": self.graph.seams.new_gfid()})
 
     def asking(self, xdata: Xdata) -> Call:
         return self.call.with_xdata(xdata)
@@ -170,24 +170,22 @@ class Caller:
         A cancelled fop still runs to its end, and only then the fd is released. Otherwise a brick could open the file
         after the release, and it would stay open.
         """
-        self.release_forgotten()
-
-        async def opened() -> R:
-            answer = fop(*args, **kwargs)
-            if isinstance(answer, ReadyReply):
-                value: R = answer.value
-                return value
-            coming = started(answer, self.graph.tasks)
-            try:
-                return await coming
-            except BaseException:
-                if isinstance(coming, ReplyFuture):
-                    coming.when_settled(lambda: self.top.release(fd))
-                else:
-                    self.top.release(fd)
-                raise
-
-        return await self.wind(opened)
+        if self.forgotten:
+            self.release_forgotten()
+        if self.owes_a_yield():
+            await self.yield_now()
+        answer = fop(*args, **kwargs)
+        if isinstance(answer, ReadyReply) or self.graph.top.gives_back_fds:
+            return await answer
+        coming = started(answer, self.graph.tasks)
+        try:
+            return await coming
+        except BaseException:
+            if isinstance(coming, ReplyFuture):
+                coming.when_settled(lambda: self.top.release(fd))
+            else:
+                self.top.release(fd)
+            raise
 
     def forget(self, call: Call, fd: Fd, name: StrPath, _: ref[File]) -> None:
         """Python has collected an open file. This may run in any thread: the volume releases the fd."""

@@ -57,21 +57,12 @@ def stat_result(iatt: Iatt) -> os.stat_result:
     """The attributes as `os.stat` returns them. The inode number is the lower half of the gfid; `st_dev` is 0."""
     st = iatt.st
     atime, mtime, ctime = st.st_atime_ns, st.st_mtime_ns, st.st_ctime_ns
-    whole = (atime // 10**9, mtime // 10**9, ctime // 10**9)
-    return os.stat_result(
-        (st.st_mode, iatt.gfid.ino, 0, iatt.nlink, st.st_uid, st.st_gid, st.st_size, *whole),
-        {
-            "st_atime": atime / 1e9,
-            "st_mtime": mtime / 1e9,
-            "st_ctime": ctime / 1e9,
-            "st_atime_ns": atime,
-            "st_mtime_ns": mtime,
-            "st_ctime_ns": ctime,
-            "st_blksize": PREFERRED_BYTES,
-            "st_blocks": st.st_blocks,
-            "st_rdev": st.st_rdev,
-        },
-    )
+    fields = (
+        st.st_mode, iatt.gfid.ino, 0, st.st_nlink - iatt.links_hidden, st.st_uid, st.st_gid, st.st_size,
+        atime // 10**9, mtime // 10**9, ctime // 10**9, atime / 1e9, mtime / 1e9, ctime / 1e9, atime, mtime, ctime,
+        PREFERRED_BYTES, st.st_blocks, st.st_rdev,
+    )  # fmt: skip
+    return os.stat_result(fields)
 
 
 @frozen

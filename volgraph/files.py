@@ -6,7 +6,7 @@ import errno
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from operator import index
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, TypeVar
@@ -61,6 +61,7 @@ class Mode:
     append: bool
 
     @classmethod
+    @lru_cache(maxsize=64)
     def parse(cls, mode: str) -> Mode:
         if "t" in mode:
             raise ValueError(
@@ -338,7 +339,7 @@ class File(OfOneProcess):
 
     @property
     def _top(self) -> Translator:
-        return self._caller.top
+        return self._caller.graph.top
 
     def _check(self, allowed: bool, *amounts: int) -> None:
         if self.closed:
@@ -353,8 +354,11 @@ class File(OfOneProcess):
         return at_path(self._caller.explained(error), self._caller.named(self.name))
 
     async def _wind(self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
+        """As `Caller.wind`, with the call of this file. Errors name the file."""
         try:
-            return await self._caller.wind(fop, self._call, *args, **kwargs)
+            if self._caller.owes_a_yield():
+                await self._caller.yield_now()
+            return await fop(self._call, *args, **kwargs)
         except OSError as error:
             raise self._named(error)  # noqa: B904 (it is the same error)
 
@@ -417,7 +421,7 @@ class Opening:
         """Python looks for this before it calls `__enter__`."""
 
     async def __aenter__(self) -> File:
-        self._file = await self
+        self._file = await self._start()
         return self._file
 
     async def __aexit__(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
 from collections import deque
 from collections.abc import Sequence
 from typing import AnyStr
@@ -27,6 +28,7 @@ SYMLINKS_MAX = 40
 TARGET_BYTES_MAX = 4096
 DIRECTORIES_MAX = 1 << 14
 """How many directories are remembered."""
+ENCODING, ERRORS = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
 
 
 @define
@@ -111,12 +113,23 @@ class Paths:
     _directories: dict[bytes, Gfid] = attrs.field(init=False, factory=lambda: {b"": ROOT_GFID})
     """The directory that was found last at a path below the root."""
 
+    def at_once(self, path: StrPath, follow: bool = False) -> Place | None:
+        """The usual case, in few steps: a path of nothing but names, of which local bricks can tell at once what stands
+        there. None in any other case: then `find` or `place` tells."""
+        caller, text = self.caller, os.fspath(path)
+        if caller.waits_for_others or not isinstance(text, str) or text[-1:] in "/" or text[0] == ".":
+            return None
+        if "//" in text or "/." in text or "\0" in text or caller.owes_a_yield():
+            return None
+        place = self._glance(text.removeprefix("/").encode(ENCODING, ERRORS))
+        return None if follow and place is not None and place.iatt is not None and place.iatt.is_symlink else place
+
     async def find(self, path: StrPath, *, follow: bool = True) -> Place:
         """The object that a path names. ENOENT ENOTDIR ELOOP."""
         raw = as_bytes(path)
         if self.caller.owes_a_yield():
             await self.caller.yield_now()
-        place = self._at_once(raw, follow)
+        place = self._told(raw, follow)
         if place is None:
             place = await self._walk(raw, follow or wants_directory(raw), False)
             if wants_directory(raw) and not place.found.is_dir:
@@ -133,16 +146,16 @@ class Paths:
         raw = as_bytes(path)
         if self.caller.owes_a_yield():
             await self.caller.yield_now()
-        return self._at_once(raw, follow) or await self._walk(raw, follow, file)
+        return self._told(raw, follow) or await self._walk(raw, follow, file)
 
-    async def both(self, old: StrPath, new: StrPath) -> tuple[Place, Place]:
+    async def _both(self, old: StrPath, new: StrPath) -> tuple[Place, Place]:
         """The places that two paths name. If a server has to be asked, both are looked for at the same time."""
         if not self.caller.waits_for_others:
             return await self.place(old), await self.place(new)
         coming = self.caller.graph.tasks.start(self.place(new))
         return await self.place(old), await coming
 
-    def _at_once(self, raw: bytes, follow: bool) -> Place | None:
+    def _told(self, raw: bytes, follow: bool) -> Place | None:
         """What a path names, if the volume can tell it at once, and it is no symlink to be followed."""
         path = plain(raw)
         place = self._glance(path) if path else None
@@ -157,7 +170,7 @@ class Paths:
         if parent is None:
             return None
         loc = Loc(self._directories.get(path, NULL_GFID), parent, name)
-        iatt = self.caller.top.glance(self.caller.call, loc, path)
+        iatt = self.caller.graph.top.glance(self.caller.call, loc, path)
         return None if iatt is None else Place(parent, name, None if iatt is NO_OBJECT else iatt)
 
     async def _walk(self, raw: bytes, follow: bool, file: bool) -> Place:
@@ -284,6 +297,16 @@ class Paths:
             raise fail(errno.ENOTDIR)
         place.found  # noqa: B018 (raises ENOENT)
         return place
+
+    async def to_move(self, old: StrPath, new: StrPath) -> tuple[Place, Place]:
+        """The two names of a rename. ENOENT ENOTDIR; EBUSY: a path has no name."""
+        nameless = await self.nameless(old)
+        source, target = await self._both(old, new)
+        if await self.nameless(new) or nameless:
+            raise fail(errno.EBUSY)
+        if (wants_directory(as_bytes(old)) or wants_directory(as_bytes(new))) and not source.found.is_dir:
+            raise fail(errno.ENOTDIR)
+        return source, target
 
     async def child(self, parent: Gfid, name: bytes) -> Place:
         """Look up one name."""

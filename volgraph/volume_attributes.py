@@ -33,11 +33,13 @@ class VolumeAttributes:
 
     @retry_stale
     async def _find(self, path: StrPath, follow: bool) -> Iatt:
-        return (await self._paths.find(path, follow=follow)).found
+        return (self._paths.at_once(path, follow) or await self._paths.find(path, follow=follow)).found
 
+    @retry_stale
     async def stat(self, path: StrPath, follow_symlinks: bool = True) -> os.stat_result:
         """ENOENT ENOTDIR ELOOP. The inode number is made from the gfid; `st_dev` is 0."""
-        return stat_result(await self._find(path, follow_symlinks))
+        place = self._paths.at_once(path, follow_symlinks) or await self._paths.find(path, follow=follow_symlinks)
+        return stat_result(place.found)
 
     async def lstat(self, path: StrPath) -> os.stat_result:
         """As stat, but a symlink is not followed."""

@@ -88,9 +88,12 @@ class VolumeFiles(OfOneProcess, VolumeNames):
     @retry_stale
     async def _open(self, path: StrPath, mode: Mode, permissions: int, follow: bool = True) -> File:
         """ELOOP: a symlink, with `follow` False."""
-        if mode.exclusive and await self._paths.nameless(path):
-            raise fail(errno.EEXIST)
-        place = await self._paths.place(path, follow=follow and not mode.exclusive, file=mode.create)
+        follow = follow and not mode.exclusive
+        place = self._paths.at_once(path, follow)
+        if place is None:
+            if mode.exclusive and await self._paths.nameless(path):
+                raise fail(errno.EEXIST)
+            place = await self._paths.place(path, follow=follow, file=mode.create)
         if place.iatt is None and mode.create:
             try:
                 return await self._create(path, place.loc, mode, permissions & 0o7777 & ~self._caller.umask)
@@ -125,7 +128,7 @@ class VolumeFiles(OfOneProcess, VolumeNames):
         caller = self._caller
         if len(file.contents) > WHOLE_MAX or not caller.top.whole_files:
             return False
-        place = await self._paths.place(path, follow=follow, file=True)
+        place = self._paths.at_once(path, follow) or await self._paths.place(path, follow=follow, file=True)
         if place.iatt is not None:
             return False
         try:
@@ -140,7 +143,7 @@ class VolumeFiles(OfOneProcess, VolumeNames):
     @retry_stale
     async def _read(self, path: StrPath) -> bytes:
         """A whole file. A small one need not be opened: one copy is asked for its bytes."""
-        caller, place = self._caller, await self._paths.place(path, follow=True)
+        caller, place = self._caller, self._paths.at_once(path, True) or await self._paths.place(path, follow=True)
         small = place.iatt if place.iatt and place.iatt.is_file and place.iatt.size <= WHOLE_MAX else None
         if small is not None and caller.top.whole_files and not wants_directory(as_bytes(path)):
             reply = await caller.wind(caller.top.readv, caller.call, Fd(small.gfid), small.size + 1, 0)
@@ -150,8 +153,8 @@ class VolumeFiles(OfOneProcess, VolumeNames):
             return await file.read()
 
     async def _create(self, path: StrPath, loc: Loc, mode: Mode, permissions: int) -> File:
-        caller, fd, flags = self._caller, Fd(flags=mode.flags), mode.flags | os.O_CREAT | os.O_EXCL
-        making = caller.making()
+        caller, fd = self._caller, Fd(flags=mode.flags)
+        making, flags = caller.making(), fd.flags | os.O_CREAT | os.O_EXCL
         made = await caller.wind_open(fd, caller.top.create, making, loc, flags, permissions, caller.umask, fd)
         fd.gfid = made.iatt.gfid
         return self._file(path, fd, mode)

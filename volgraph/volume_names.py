@@ -17,7 +17,7 @@ from . import directories
 from .caller import is_mode
 from .directories import DirEntry
 from .errors import StrPath, at_path, retry_stale, retry_stale_pair
-from .paths import as_bytes, as_given, wants_directory
+from .paths import as_bytes, as_given
 from .volume_attributes import VolumeAttributes
 
 NO_OBJECT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
@@ -185,13 +185,9 @@ class VolumeNames(VolumeAttributes):
     async def rename(self, old: StrPath, new: StrPath) -> None:
         """Move a name. An object at the new name is replaced. ENOENT EISDIR ENOTDIR ENOTEMPTY EINVAL (into itself);
         EBUSY: a path has no name to move, because it is the root, or ends in dots."""
-        nameless = await self._paths.nameless(old)
-        source, target = await self._paths.both(old, new)
-        nameless |= await self._paths.nameless(new)
-        if nameless:
-            raise fail(errno.EBUSY)
-        if (wants_directory(as_bytes(old)) or wants_directory(as_bytes(new))) and not source.found.is_dir:
-            raise fail(errno.ENOTDIR)
+        paths = self._paths
+        if (source := paths.at_once(old)) is None or (target := paths.at_once(new)) is None:
+            source, target = await paths.to_move(old, new)
         if target.iatt is not None and target.iatt.gfid == source.found.gfid:
             return  # Two names of one file, or one name twice. A brick of GlusterFS would lose what leads to its gfid.
         await self._caller.wind(self._caller.top.rename, self._caller.call, source.loc, target.loc)
@@ -207,9 +203,11 @@ class VolumeNames(VolumeAttributes):
     @retry_stale
     async def unlink(self, path: StrPath) -> None:
         """Remove the name of a file, or of anything else but a directory. ENOENT EISDIR."""
-        if await self._paths.nameless(path):
-            raise fail(errno.EISDIR)
-        place = await self._paths.to_remove(path)
+        place = self._paths.at_once(path)
+        if place is None:
+            if await self._paths.nameless(path):
+                raise fail(errno.EISDIR)
+            place = await self._paths.to_remove(path)
         if place.found.is_dir:
             raise fail(errno.EISDIR)
         await self._caller.wind(self._caller.top.unlink, self._caller.call, place.loc)

@@ -16,7 +16,7 @@ from typing import TypeAlias
 
 import attrs
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Xdata, fail
 from volgraph.graph.missed import (
     EVERY_COPY,
     LACKED,
@@ -25,7 +25,9 @@ from volgraph.graph.missed import (
     NOTHING,
     PAGE_BYTES,
     PART,
+    STOOD_KEY,
     Missed,
+    Standing,
     Stood,
     copy_tag,
     is_copy_tag,
@@ -105,7 +107,7 @@ class MissedRecord(ABC):
         """Called before an xattrop changes counters from `stored` to `wanted`. `blaming` are the objects that blame a
         copy now. The entries that the call brings are recorded first, so that a crash in between leaves no blame
         without its entries."""
-        if any(index_of(key) == XATTROP for key in wanted):
+        if XATTROP in map(index_of, wanted):
             if not blaming:  # every copy was healed
                 for file in self.files()[:FILES_FORGOTTEN_AT_ONCE]:
                     self._drop(file, b"")
@@ -124,16 +126,18 @@ class MissedRecord(ABC):
         if not self.forget(gfid, copy.removeprefix(PART).decode("ascii", "replace"), FORGOTTEN_AT_ONCE):
             raise fail(errno.EAGAIN, gfid.text)
 
-    def stood(self, gone: Iatt | None, moved: Iatt | None = None) -> bytes:
+    def stood(self, gone: Iatt | None, moved: Iatt | None = None) -> Xdata:
         """The answer to a caller that removes, replaces or moves objects. It names each object, and says what its
         contents were before a copy missed a change of them."""
+        if not (gone and self._parts(gone.gfid, b"")) and not (moved and self._parts(moved.gfid, b"")):
+            return Standing(gone, moved)
         told = b""
         for name, iatt in ((b"", gone), (MOVED, moved)):
             if iatt is not None:
                 told += pack_standing(name, iatt)
                 if parts := self.contents(iatt.gfid):
                     told += pack(attrs.evolve(entry, name=name) for entry in parts)
-        return told
+        return {STOOD_KEY: told}
 
     # --- writing ------------------------------------------------------------------------------------------------------
 

@@ -16,6 +16,9 @@ NAME_BYTES_MAX = 255
 RESERVED_IN_ROOT = b".glusterfs"
 """The brick's own directory. Every fop refuses it, and listings hide it."""
 
+_SLASH = ord("/")
+"""As a number it is found in a third of the time."""
+
 XATTR_NAMESPACES = ("trusted.", "user.", "security.", "system.")
 VOLUME_ID_KEY = "trusted.glusterfs.volume-id"
 ASKS_FOR_TIMES = "set-ctime-mdata"
@@ -30,9 +33,9 @@ XATTR_VALUE_BYTES_MAX = 65536
 
 def check_name(parent: Gfid, name: bytes) -> None:
     """Can this be one name in a directory? EPERM a slash, or a reserved name; EINVAL; ENAMETOOLONG."""
-    if b"/" in name:
+    if _SLASH in name:
         raise fail(errno.EPERM, name)
-    if name in (b"", b".", b"..") or b"\0" in name:
+    if name in (b"", b".", b"..") or 0 in name:
         raise fail(errno.EINVAL, name)
     if len(name) > NAME_BYTES_MAX:
         raise fail(errno.ENAMETOOLONG, name)
@@ -63,9 +66,8 @@ def requested_xattrs(call: Call) -> dict[str, bytes]:
     """The xattrs that a new object has from the start. A text is kept as in C, with a NUL. EINVAL any other value that
     is not bytes."""
     wanted: dict[str, bytes] = {}
-    of_parent = call.asked(PARENT_KEY)
     for key, value in (call.xdata or {}).items():
-        if key.startswith(XATTR_NAMESPACES) and not is_bookkeeping(key) and key != of_parent:
+        if key.startswith(XATTR_NAMESPACES) and not is_bookkeeping(key) and key != call.asked(PARENT_KEY):
             if not isinstance(value, bytes | str):
                 raise fail(errno.EINVAL, key)
             wanted[key] = value.encode() + b"\0" if isinstance(value, str) else bytes(value)

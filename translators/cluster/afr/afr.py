@@ -7,14 +7,13 @@ import os
 import stat
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
 import attrs
 
 from volgraph.graph import (
     NULL_GFID,
     Acknowledged,
-    Answers,
     Attributes,
     Buffer,
     Call,
@@ -44,7 +43,6 @@ from volgraph.graph import (
     Written,
     XattropKind,
     Xattrs,
-    wind,
 )
 from volgraph.graph.errors import CopiesDiffer
 from volgraph.graph.keys import SUSPECT_KEY
@@ -53,7 +51,6 @@ from volgraph.graph.ways import Way
 
 from .assembly import Assembly
 from .changes.attributes import change_attributes, dated
-from .changes.change import Wind
 from .changes.contents import WHOLE, Span
 from .healing.power_loss import trusted_from_above
 from .locks.child_locks import EntryLock, InodeLock
@@ -94,6 +91,8 @@ class Afr(Assembly):
     children remembered the lock, another client may have got it meanwhile: then the fd gives EBADFD until it is closed.
     """
 
+    gives_back_fds: ClassVar[bool] = True
+
     # --- names -------------------------------------------------------------------------------------------------
 
     def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
@@ -110,12 +109,11 @@ class Afr(Assembly):
 
     async def _create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> tuple[Made, Missing]:
         how, call = (flags & ~NOT_FOR_CHILDREN, mode, umask, fd), self._placing(call, loc.name)
-        locks = [EntryLock.on(loc)]
-        done = await self.name_changes.change(locks, [loc.parent], None, Translator.create, call, loc, *how)
+        done = await self.name_changes.change((loc,), None, None, Translator.create, call, loc, *how)
         for child in done.blame:  # it may have opened another file
             self.children[child].release(fd)
         made = self.name_changes.learn(done)
-        if done.object_is_new:
+        if made.iatt.gfid == call.asked("gfid-req"):
             fd.gfid = made.iatt.gfid
             self.transactions.adopt(fd)
         else:
@@ -157,16 +155,16 @@ class Afr(Assembly):
 
     async def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Removed:
         await self._spare_versions(loc.gfid if _told(call, loc) else await self._there(call, loc))
-        locks, seen = [EntryLock.on(loc)], expecting(loc.gfid)
-        return (await self.name_changes.change(locks, [loc.parent], seen, Translator.unlink, call, loc, xflags)).reply
+        seen = expecting(loc.gfid)
+        return (await self.name_changes.change((loc,), None, seen, Translator.unlink, call, loc, xflags)).reply
 
     async def rmdir(self, call: Call, loc: Loc, xflags: int = 0) -> Removed:
         inside = await object_at(self, call, loc)
-        locks, seen = [EntryLock.on(loc), EntryLock(inside, None)], expecting(inside.gfid)
-        return (await self.name_changes.change(locks, [loc.parent], seen, Translator.rmdir, call, loc, xflags)).reply
+        seen = expecting(inside.gfid)
+        return (await self.name_changes.change((loc,), inside, seen, Translator.rmdir, call, loc, xflags)).reply
 
     async def rename(self, call: Call, old: Loc, new: Loc) -> Renamed:
-        if self.wanted_copies.of(new.name) > self.wanted_copies.of(old.name):
+        if not self.wanted_copies.everywhere and self.wanted_copies.of(new.name) > self.wanted_copies.of(old.name):
             there = (await lookup(self, call.with_xdata(None), Loc(parent=old.parent, name=old.name))).iatt
             if there.is_file:
                 await self.crawler.want_copies(there.gfid, self.wanted_copies.of(new.name))
@@ -280,15 +278,11 @@ class Afr(Assembly):
             await self.files.caught_up(fd)
         opened = flags | slot.flags
         stable = opened & os.O_DSYNC != 0
-
-        def at(place: int) -> Wind:
-            return lambda children, call: wind(children, Translator.writev, call, fd, data, place, flags)
-
         if opened & os.O_APPEND:
-            done = await self.content_changes.append(call, fd, at, stable=stable)
+            done = await self.content_changes.append(call, fd, data, flags, stable)
         else:
             span = Span(offset, offset + len(data))
-            done = await self.content_changes.change(call, fd, span, at(offset), stable=stable)
+            done = await self.content_changes.change(span, Translator.writev, call, (fd, data, offset, flags), stable)
         if done.blame:
             self.application_locks.failed_on(fd, done.blame)
         return done.reply
@@ -312,11 +306,8 @@ class Afr(Assembly):
         """Afterwards all earlier writes are on the disks, and this client keeps no lock and no dirty mark on the
         file."""
         await self.files.caught_up(fd)
-
-        def sync(children: Sequence[Translator], call: Call) -> Answers[Changed]:
-            return wind(children, Translator.fsync, call, fd, datasync)
-
-        reply: Changed = (await self.content_changes.change(call, fd, WHOLE, sync, stable=True, closes=True)).reply
+        done = await self.content_changes.change(WHOLE, Translator.fsync, call, (fd, datasync), True, closes=True)
+        reply: Changed = done.reply
         await self.transactions.arrived()
         return reply
 

@@ -228,7 +228,9 @@ class Keys:
 
     def said_to_stand_in(self, xdata: Xdata | None) -> frozenset[int]:
         """The copies of which the call that makes a file says so."""
-        return frozenset(child for child, key in enumerate(self.pending) if xdata and key in xdata)
+        if not xdata or xdata.keys().isdisjoint(self.pending):
+            return NOBODY
+        return frozenset(child for child, key in enumerate(self.pending) if key in xdata)
 
     def owed_move(self, failed: Collection[int], amount: int = 1) -> dict[str, bytes]:
         """The xattrop values that blame the copies `failed`, on an object, for a missed move to another directory; -1

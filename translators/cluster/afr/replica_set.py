@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property
 from typing import Any, Protocol
 
 import attrs
 
-from volgraph.graph import Gfid, ReplyFuture, children_first
+from volgraph.graph import Gfid, ReplyFuture, Translator, children_first
+from volgraph.graph.chains import Chaining
 from volgraph.graph.graph import reached_only_through
 
 from .changelog import Counters
@@ -94,6 +95,11 @@ class ReplicaSet(AfrSettings):
     def is_alone(self) -> bool:
         """True if all changes of the copies go through this afr."""
         return reached_only_through(self)
+
+    @cached_property
+    def servers(self) -> Sequence[Translator]:
+        """The nodes below that reach a server, or that stand for one in a simulation."""
+        return [node for node in children_first(self) if node.remote or isinstance(node, Chaining)]
 
     @property
     def healing_domain(self) -> str:

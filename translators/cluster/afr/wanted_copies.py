@@ -13,6 +13,8 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Sequence
 
+import attrs
+
 from volgraph.graph.lazy_attrs import frozen
 
 from ..file_names import fits
@@ -27,6 +29,12 @@ class WantedCopies:
     rules: tuple[tuple[str, int], ...]
     """Patterns of names, each with a number of copies. The first one that fits counts."""
     children: int
+    everywhere: bool = attrs.field(init=False)
+    """Does every copy hold every file?"""
+
+    @everywhere.default
+    def _all_rules_want_all(self) -> bool:
+        return all(number == self.children for _, number in self.rules)
 
     @classmethod
     def parse(cls, text: str, children: int) -> WantedCopies:
@@ -40,11 +48,6 @@ class WantedCopies:
                 raise ValueError(f"'{rule}' asks for {int(number)} copies, and there are {children} children")
             rules.append((pattern, int(number)))
         return cls(tuple(rules), children)
-
-    @property
-    def everywhere(self) -> bool:
-        """Does every copy hold every file?"""
-        return all(number == self.children for _, number in self.rules)
 
     @property
     def numbers(self) -> frozenset[int]:

@@ -241,7 +241,7 @@ def _stood(node: MemoryNode, call: Call, gone: Inode | None, moved: Inode | None
         return None
     refuse_others(call.asked(STOOD_KEY), *(None if inode is None else inode.gfid for inode in (gone, moved)))
     iatts = [None if inode is None else inode.iatt for inode in (gone, moved)]
-    return {STOOD_KEY: node.store.missed.stood(*iatts)}
+    return node.store.missed.stood(*iatts)
 
 
 # --- renaming --------------------------------------------------------------------------------------------------------

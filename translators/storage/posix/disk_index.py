@@ -77,8 +77,10 @@ class DiskIndex:
                 self._drop(index, gfid)
 
     def _drop(self, index: str, gfid: Gfid) -> None:
-        with suppress(FileNotFoundError):
+        try:  # noqa: SIM105 (`suppress` takes a third as long as the system call)
             self.disk.unlink(_entry(index, gfid), dir_fd=self.fd)
+        except FileNotFoundError:
+            pass
         del self.listed[index][gfid]
 
     def _add(self, index: str, gfid: Gfid) -> None:

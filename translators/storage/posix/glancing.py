@@ -28,6 +28,9 @@ from .brick import Brick
 from .client_times import ClientTimes
 from .life import PosixLife
 
+PLACE_OF = b"/proc/self/fd/%d"
+"""A symlink to the place where an open directory is now."""
+
 
 @define(eq=False)
 class Glancing:
@@ -42,25 +45,30 @@ class Glancing:
 
     def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
         """On a worker thread system calls may hang, so none is made here."""
-        if self.node.works_apart:
-            return None
         try:
+            if self.node.brick is not self._brick and not self._knows(self.node.brick):
+                return None
             found = self._found(self.node.brick, call, loc, path)
         except OSError:
             return None
         return found if found is None or found is NO_OBJECT else self.times.shown(found)
 
+    def _knows(self, brick: Brick) -> bool:
+        """The brick was opened anew, perhaps on another disk. False: a lookup has to find its times first."""
+        if self.node.works_apart or not self.times.known_of(brick):
+            return False
+        self._brick, self._root = brick, brick.disk.readlink(PLACE_OF % brick.root_fd).rstrip(b"/") + b"/"
+        return True
+
     def _found(self, brick: Brick, call: Call, loc: Loc, path: bytes) -> Iatt | None:
-        if (call.uid and not access_checks.exempt(brick, call)) or not self.times.known_of(brick):
-            return None  # a lookup checks the caller's rights at each directory on the way, and finds the times
-        if brick is not self._brick:  # it was opened anew, perhaps on another disk
-            self._brick, self._root = brick, _place_of(brick, brick.root_fd).rstrip(b"/") + b"/"
+        if call.uid and not access_checks.exempt(brick, call):
+            return None  # a lookup checks the caller's rights at each directory on the way
         if not path:
             return Iatt(ROOT_GFID, brick.disk.fstat(brick.root_fd))
         above = path[: -len(loc.name) - 1]
         if above:
             # The kernel names no symlink here, and no place where the directory was once.
-            place = _place_of(brick, brick.directory(loc.parent))
+            place = brick.disk.readlink(PLACE_OF % brick.directory(loc.parent))
             if place != self._root + above:
                 if not place.startswith(self._root):
                     brick.when_astray()
@@ -80,8 +88,3 @@ class Glancing:
         if loc.gfid == NULL_GFID or brick.disk.fstat(brick.directory(loc.gfid)).st_ino != st.st_ino:
             return None
         return Iatt(loc.gfid, st)
-
-
-def _place_of(brick: Brick, fd: int) -> bytes:
-    """Where an open directory is now."""
-    return brick.disk.readlink(b"/proc/self/fd/%d" % fd)

@@ -152,8 +152,10 @@ class Handles:
             self.commit(gfid, self.stage(gfid, place))
 
     def remove(self, gfid: Gfid) -> None:
-        with suppress(FileNotFoundError):
+        try:
             self.disk.unlink(handle_name(gfid), dir_fd=self.fd)
+        except FileNotFoundError:
+            return
 
 
 @define(eq=False)

@@ -205,8 +205,9 @@ class NameFops:
 
     def _made(self, making: Making, iatt: Iatt) -> Made:
         call, parent = making.call, making.loc.parent
-        pre = Iatt(parent, making.parent_st) if call.attributes else None
-        return Made(iatt, pre, self._parent_iatt(call, parent, making.parent_fd))
+        if not call.attributes:
+            return Made(iatt)
+        return Made(iatt, Iatt(parent, making.parent_st), Iatt(parent, self.node.disk.fstat(making.parent_fd)))
 
     @retry_with_owner_access
     def link(self, call: Call, old: Loc, new: Loc) -> ReadyReply[Made]:
@@ -235,15 +236,18 @@ class NameFops:
         if found.is_dir:
             raise fail(errno.EISDIR, os.fsdecode(loc.name))
         xdata = self._stood(call, found) if call.xdata else None
-        if call.asked("get-link-count") is not None:
+        if call.xdata and "get-link-count" in call.xdata:
             xdata = {"get-link-count": found.names_left, **(xdata or {})}
-        pre = self._parent_iatt(call, loc.parent, parent_fd)
-        disk, name = self.node.disk, loc.name
-        failed = attempt(lambda: disk.unlink(name, dir_fd=parent_fd), lambda: is_gone(disk, parent_fd, name))
+        disk = self.node.disk
+        pre = Iatt(loc.parent, disk.fstat(parent_fd)) if call.attributes else None
+        try:
+            disk.unlink(loc.name, dir_fd=parent_fd)
+        except OSError:
+            if is_gone(disk, parent_fd, loc.name):  # see failed_calls.py
+                self._name_gone(found, loc)
+            raise
         self._name_gone(found, loc)
-        if failed is not None:
-            raise failed
-        return ReadyReply(Removed(pre, self._parent_iatt(call, loc.parent, parent_fd), xdata))
+        return ReadyReply(Removed(pre, Iatt(loc.parent, disk.fstat(parent_fd)) if pre else None, xdata))
 
     def _to_remove(self, call: Call, loc: Loc) -> tuple[Found, int]:
         """The object that the caller wants to remove, and its open parent directory. ENOENT EACCES EPERM."""
@@ -262,8 +266,8 @@ class NameFops:
         if expected is None:
             return None
         refuse_others(expected, gone.gfid if gone else None, moved.gfid if moved else None)
-        iatts = [self.times.shown(found.iatt) if found else None for found in (gone, moved)]
-        return {STOOD_KEY: self.node.brick.missed.stood(*iatts)}
+        shown = self.times.shown
+        return self.node.brick.missed.stood(shown(gone.iatt) if gone else None, shown(moved.iatt) if moved else None)
 
     def _name_gone(self, found: Found, loc: Loc) -> None:
         """A name of an object that is not a directory has been removed or replaced."""
@@ -322,7 +326,7 @@ class NameFops:
         source = brick.find_and_repair(old.parent, old_fd, old.name)
         target = brick.find_if_there(new.parent, new_fd, new.name)
         xdata = None
-        pre_old, pre_new = self._parent_iatts(call, old, old_fd, new, new_fd)
+        pre_old, pre_new = self._parent_iatts(call, old, old_fd, new, new_fd) if call.attributes else (None, None)
         if target is None or target.st.st_ino != source.st.st_ino:  # else both are names of one file: nothing to do
             if call.uid:
                 access_checks.check_rename(brick, call, source, (old_fd, new_fd), target)

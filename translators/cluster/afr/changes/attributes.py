@@ -15,7 +15,7 @@ from ..locks.open_files import OpenFiles
 from ..reads.inspecting import readable_for
 from ..reads.lookup import object_at
 from ..replica_set import ReplicaSet
-from .change import Change, carried_out_alone, winding
+from .change import Change, carried_out_alone
 from .transaction import Transaction
 
 R = TypeVar("R")
@@ -38,7 +38,7 @@ async def change_attributes(
         await files.caught_up(there)
     await readable_for(afr, call, there)
     transaction = Transaction(afr, Kind.METADATA, [InodeLock.for_metadata(there)], [there])
-    done: Change[R] = await carried_out_alone(Change(transaction, call, winding(fop, there, *args)))
+    done: Change[R] = await carried_out_alone(Change(transaction, call, fop, (there, *args)))
     return done.reply
 
 

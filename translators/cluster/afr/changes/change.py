@@ -18,7 +18,6 @@ from volgraph.graph import (
     Made,
     Outcome,
     Renamed,
-    Translator,
     Xdata,
     is_outcome_unknown,
     outcome_unknown,
@@ -34,15 +33,8 @@ from .transaction import Transaction
 
 R = TypeVar("R")
 
+DATA, _, ENTRY = Kind
 NOT_TOLD: Mapping[str, Stood] = {}
-
-Wind = Callable[[Sequence[Translator], Call], Answers[Any]]
-"""Winds the fop of a change to these children."""
-
-
-def winding(fop: Callable[..., Awaitable[Any]], *args: Any) -> Wind:
-    """A `Wind` that gives every child the same arguments."""
-    return lambda children, call: wind(children, fop, call, *args)
 
 
 @define(eq=False)
@@ -51,7 +43,9 @@ class Change(Generic[R]):
 
     transaction: Transaction
     call: Call
-    wind: Wind
+    fop: Callable[..., Awaitable[R]]
+    args: Sequence[Any]
+    """Those after the call. Every child gets the same."""
     makes_object: bool = False
     asks: Xdata | None = None
     """Questions for the children, besides those in the xdata of the call."""
@@ -76,9 +70,11 @@ class Change(Generic[R]):
         """The reply for the caller. Raises the error if the change failed."""
         if self.error is not None:
             raise self.error
+        if self._reply is None and not self.call.attributes and self.transaction.kind is DATA:
+            self._reply = self._outcomes[min(self.done_on)].value  # without attributes all say the same
         if self._reply is None:
             about = self.transaction.marked[0].gfid
-            if self.transaction.kind is Kind.ENTRY and isinstance(any_reply := self.any_reply, (Made, Renamed)):
+            if self.transaction.kind is ENTRY and isinstance(any_reply := self.any_reply, (Made, Renamed)):
                 about = any_reply.iatt.gfid
             copies = self.transaction.afr.copies
             telling = self.done_on - copies.stand_ins(about) or self.done_on  # the others do not know the size
@@ -97,7 +93,7 @@ class Change(Generic[R]):
     @property
     def any_reply(self) -> R:
         """The reply of one of the good copies that have the change."""
-        return self.outcome_on(next(iter(self.done_on))).reply
+        return self._outcomes[min(self.done_on)].reply
 
     def outcome_on(self, child: int) -> Outcome[R]:
         return self._outcomes[child]
@@ -122,8 +118,8 @@ class Change(Generic[R]):
         if transaction.stand_ins or self.behind:
             live = live - transaction.stand_ins - self.behind
         nodes = every if len(live) == len(every) else [every[child] for child in sorted(live)]
-        answers = self._answers = self.wind(nodes, transaction.owned(self.call, self.asks))
-        return answers.ready and self._done_everywhere(answers.outcomes)
+        answers = self._answers = wind(nodes, self.fop, transaction.owned(self.call, self.asks), *self.args)
+        return answers.flawless and self._done_everywhere(answers.outcomes)
 
     def judged(self) -> Phases[None]:
         """Wait for the answers, and judge them."""
@@ -145,7 +141,7 @@ class Change(Generic[R]):
             return {}
         call = self.transaction.owned(self.call, self.asks)
         nodes = [self.transaction.afr.children[child] for child in behind]
-        return (yield Phase("op", lambda: self.wind(nodes, call)))
+        return (yield Phase("op", lambda: wind(nodes, self.fop, call, *self.args)))
 
     def conclude(self) -> None:
         """The last phase is done."""
@@ -216,7 +212,7 @@ class Change(Generic[R]):
     def _unaware(self, outcomes: Outcomes) -> frozenset[int]:
         """The blamed copies that cannot know that they miss something. Only one that has refused bytes is told so (see
         `Transaction`). One that has refused the lock, or a name, looks complete when it is alone."""
-        if self.transaction.kind is not Kind.DATA:
+        if self.transaction.kind is not DATA:
             return self.blame
         up = self.transaction.afr.copies.up
         told = {child for child, outcome in outcomes.items() if child in up and outcome.errno != errno.ENOTCONN}

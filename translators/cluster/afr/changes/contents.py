@@ -5,12 +5,12 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import attrs
 
-from volgraph.graph import Call, Fd, Gfid, Iatt, Loc, Written, fail
+from volgraph.graph import Buffer, Call, Fd, Gfid, Iatt, Loc, Translator, Written, fail
 from volgraph.graph.errors import CopiesDiffer
 from volgraph.graph.keys import APPEND_KEY
 from volgraph.graph.lazy_attrs import define
@@ -22,7 +22,7 @@ from ..locks.child_locks import InodeLock
 from ..locks.open_files import OpenFiles
 from ..reads.lookup import object_at
 from ..replica_set import ReplicaSet
-from .change import Change, Wind, winding
+from .change import Change
 from .one_message import may_lock_and_mark
 from .open_transaction import Claim, OpenTransaction
 from .open_transactions import OpenTransactions
@@ -55,8 +55,8 @@ class ContentChange(Change[R]):
     """`end` is the size of the file before the change, if the change begins there; else None. `syncs`: after the
     change, all that was written before is on the disks."""
 
-    end: int | None = attrs.field(kw_only=True)
-    syncs: bool = attrs.field(kw_only=True)
+    end: int | None = None
+    syncs: bool = False
 
     def conclude(self) -> None:
         """Remember the new size of the file, and whether bytes are to be fsynced before the post-op."""
@@ -84,9 +84,9 @@ class ContentChange(Change[R]):
         reply = self.reply
         if not isinstance(reply, Written) or not reply.xdata or APPEND_KEY not in reply.xdata:
             return False
-        answer = reply.xdata[APPEND_KEY]
+        answer, told = reply.xdata[APPEND_KEY], reply.xdata
         if self.call.asked(APPEND_KEY) is None:
-            reply.xdata = {key: value for key, value in reply.xdata.items() if key != APPEND_KEY}
+            reply.xdata = {key: told[key] for key in told if key != APPEND_KEY} if len(told) > 1 else {}
         return bool(answer)
 
 
@@ -102,12 +102,14 @@ class ContentChanges:
         self._locks = locks
 
     async def change(
-        self, call: Call, target: Loc | Fd, span: Span, wind: Wind, *, stable: bool = False, closes: bool = False
+        self, span: Span, fop: Any, call: Call, args: Sequence[Any], stable: bool = False, closes: bool = False
     ) -> Change[Any]:
-        """Change the contents of a file. `stable`: the children answer only when the change is on their disks.
-        `closes`: then all earlier changes are there, too, and the transaction ends with this one."""
+        """Change the contents of the file that is the first of the `args`. `stable`: the children answer only when the
+        change is on their disks. `closes`: then all earlier changes are there, too, and the transaction ends with this
+        one."""
+        target: Loc | Fd = args[0]
         transaction = self._transactions.entered(target.gfid, span) or await self._enter(call, target, span)
-        change = self._new_change(transaction, call, wind, stable, syncs=closes)
+        change = self._new_change(transaction, call, fop, args, stable, None, closes)
         if not self._transactions.try_at_once(transaction, span, change, closes):
             await self._transactions.finish(transaction, span, change, closes)
         if closes:
@@ -126,12 +128,12 @@ class ContentChanges:
         there = await object_at(self._afr, call, target)
         if isinstance(there, Fd):
             await self._files.usable(there, os.O_WRONLY)
-        done: Change[R] = await self.change(call, there, WHOLE, winding(fop, there, *args))
+        done: Change[R] = await self.change(WHOLE, fop, call, (there, *args))
         if done.blame and isinstance(there, Fd):
             self._locks.failed_on(there, done.blame)
         return done.reply
 
-    async def append(self, call: Call, fd: Fd, wind: Callable[[int], Wind], *, stable: bool = False) -> Change[Written]:
+    async def append(self, call: Call, fd: Fd, data: Buffer, flags: int, stable: bool) -> Change[Written]:
         """Write behind the last byte. A good copy tells where that is, and the bytes go to this place on all copies."""
         transaction = self._transactions.entered(fd.gfid, WHOLE) or await self._enter(call, fd, WHOLE)
         try:
@@ -139,7 +141,7 @@ class ContentChanges:
         except BaseException:
             self._transactions.leave(transaction, WHOLE)
             raise
-        change = self._new_change(transaction, call, wind(end), stable, end)
+        change = self._new_change(transaction, call, Translator.writev, (fd, data, end, flags), stable, end)
         if not self._transactions.try_at_once(transaction, WHOLE, change):
             await self._transactions.finish(transaction, WHOLE, change)
         return change
@@ -172,7 +174,8 @@ class ContentChanges:
         self,
         transaction: OpenTransaction,
         call: Call,
-        wind: Wind,
+        fop: Any,
+        args: Sequence[Any],
         stable: bool,
         end: int | None = None,
         syncs: bool = False,
@@ -186,7 +189,7 @@ class ContentChanges:
             call = attrs.evolve(call, attributes=True)
         asks = None if stable or transaction.unstable else ASKS_WHETHER_IT_APPENDS
         transaction.size = None
-        return ContentChange(transaction, call, wind, asks=asks, end=end, syncs=syncs)
+        return ContentChange(transaction, call, fop, args, False, asks, end, syncs)
 
     async def _end_of_file(self, transaction: OpenTransaction, fd: Fd) -> int:
         """The size of the file. If one good copy cannot tell it, the next one is asked."""

@@ -12,7 +12,6 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from functools import cached_property
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import attrs
@@ -29,10 +28,8 @@ from volgraph.graph import (
     ReplyFuture,
     Translator,
     Xdata,
-    children_first,
     is_outcome_unknown,
 )
-from volgraph.graph.chains import Chaining
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.missed import (
     MOVED,
@@ -54,7 +51,7 @@ from ..reads.inspecting import readable_for
 from ..reads.lookup import lookup
 from ..reads.reading import read
 from ..replica_set import ReplicaSet
-from .change import Change, Wind, carried_out_alone, winding
+from .change import Change, carried_out_alone
 from .one_message import may_lock_and_mark
 from .open_transaction import Claim, OpenTransaction
 from .open_transactions import OpenTransactions
@@ -79,8 +76,6 @@ class NameChange(Change[R]):
     """The directory that the change removes or replaces, if there is one."""
     begin_newborn: Callable[[Gfid], None] | None = None
     """For a `create`: called when it was sent, with the gfid of the new file."""
-    exclusive: Wind | None = None
-    """For a `create`: the same with O_EXCL."""
     let_go: Callable[[], None] | None = attrs.field(init=False, default=None)
     """For the removal of a directory in an open transaction: gives back the directory itself, which was kept locked."""
 
@@ -95,12 +90,12 @@ class NameChange(Change[R]):
         return behind
 
     def conclude(self) -> None:
-        super().conclude()
+        self.over = True
         if self.let_go is not None:
             self.let_go()
 
     def done_at_once(self) -> bool:
-        done = super().done_at_once()
+        done = Change.done_at_once(self)
         if self.begin_newborn is not None and (gfid := self.call.asked("gfid-req")) is not None:
             self.begin_newborn(Gfid(gfid))
         return done
@@ -115,7 +110,9 @@ class NameChange(Change[R]):
             gone = stood.get(GONE, {}).get("", NOTHING).gfid
             moved = done[0].iatt.gfid if isinstance(done[0], Renamed) else None
             self.asks = {STOOD_KEY: expecting(gone, moved)}
-        self.wind = self.exclusive or self.wind
+        if self.fop is Translator.create:
+            loc, flags, *others = self.args
+            self.args = loc, flags | os.O_EXCL, *others
         return (yield from super().done_behind(outcomes, behind))
 
     @property
@@ -124,8 +121,8 @@ class NameChange(Change[R]):
         reply = super().reply
         xdata: Xdata | None = reply.xdata  # type: ignore[attr-defined]
         if xdata and STOOD_KEY in xdata and self.call.asked(STOOD_KEY) is None:
-            others = {key: value for key, value in xdata.items() if key != STOOD_KEY}
-            reply.xdata = others or None  # type: ignore[attr-defined]
+            others = {key: xdata[key] for key in xdata if key != STOOD_KEY} if len(xdata) > 1 else None
+            reply.xdata = others  # type: ignore[attr-defined]
         return reply
 
     def note_missed(self) -> None:
@@ -166,6 +163,12 @@ def _told_by_bricks(replies: Iterable[Any]) -> dict[bytes, dict[str, Stood]]:
                 found.setdefault(entry.name, {})[entry.copy] = entry.stood
             return found
     return {}
+
+
+def _marked(touched: Sequence[Loc]) -> list[Gfid]:
+    """The directories that carry the changelog, the new one of a rename first. After a crash between the two, the mark
+    `moved` on the object decides."""
+    return [*dict.fromkeys(loc.parent for loc in reversed(touched))]
 
 
 class LookFirst(Exception):
@@ -226,10 +229,10 @@ class NameChanges:
 
     async def make(self, loc: Loc, fop: Callable[..., Awaitable[Made]], call: Call, *args: Any) -> Made:
         """Make a new object at `loc`."""
-        return self.learn(await self.change([EntryLock.on(loc)], [loc.parent], None, fop, call, *args))
+        return self.learn(await self.change((loc,), None, None, fop, call, *args))
 
     async def link(self, call: Call, old: Loc, new: Loc) -> Made:
-        done = await self.change([EntryLock.on(new)], [new.parent], None, Translator.link, call, old, new)
+        done = await self.change((new,), None, None, Translator.link, call, old, new)
         return await self.about_older_object(call, done)
 
     async def about_older_object(self, call: Call, done: Change[M]) -> M:
@@ -248,75 +251,78 @@ class NameChanges:
 
     async def change(
         self,
-        locks: Sequence[EntryLock],
-        directories: Sequence[Gfid],
+        touched: Sequence[Loc],
+        emptied: Loc | None,
         seen: bytes | None,
         fop: Callable[Concatenate[Any, Call, P], Awaitable[R]],
         call: Call,
         *args: P.args,
         **_: P.kwargs,
     ) -> Change[R]:
-        """Change names in one or two `directories`, which carry the changelog. Raises the error if the change failed.
+        """Change one name, or the old and the new name of a rename. Raises the error if the change failed.
 
-        `locks` are what no other change may touch meanwhile: the names, and all names in a directory that is removed.
-        `seen` are the objects that the caller expects at the names, if it removes or moves something.
+        `emptied` is the directory that is removed or replaced, if there is one: no other change may touch a name in it
+        meanwhile. `seen` are the objects that the caller expects at the names, if it removes or moves something.
         """
-        touched = [Loc(parent=lock.target.gfid, name=lock.name) for lock in locks if lock.name is not None]
-        wind, makes_object = winding(fop, *args), fop in MAKERS
+        first, last = touched[0], touched[-1]
+        directory, names = last.parent, SomeNames((first.name, last.name))
         asks = None if seen is None else {STOOD_KEY: seen}
-        removed = [lock.target.gfid for lock in locks if lock.name is None]
-        for_create: tuple[Callable[[Gfid], None], Wind] | tuple[()] = ()
-        if fop is Translator.create:
-            given: Sequence[Any] = args
-            loc, flags, *how = given
-            for_create = self._begin_newborn, winding(fop, loc, flags | os.O_EXCL, *how)
+        removed = () if emptied is None else (emptied.gfid,)
+        how: tuple[Any, ...] = call, fop, args, fop in MAKERS, asks, touched, removed
+        if fop is Translator.create and self._afr.servers:
+            how += (self._begin_newborn,)
+        if first.parent == directory and self._sharing_is_on and self._transactions.may_keep(directory):
+            if emptied is None:
+                shared = self._transactions.entered(directory, names) or await self._enter(call, Loc(directory), names)
+                change: Change[R] = NameChange(shared, *how)
+                if not self._transactions.try_at_once(shared, names, change):
+                    await self._transactions.finish(shared, names, change)
+                if change.error is not None:
+                    raise change.error
+                return change
+            if (both := await self._enter_both(call, Loc(directory), names, emptied.gfid)) is not None:
+                return await self._remove_directory(*both, names, NameChange(both[0], *how))
+        return await self._change_alone(call, touched, emptied, how)
 
-        def changing(transaction: Transaction) -> NameChange[Any]:
-            return NameChange(transaction, call, wind, makes_object, asks, touched, removed, *for_create)
-
-        directory, names = directories[0], SomeNames([lock.name for lock in locks if lock.name is not None])
-        single_names = directories[-1] == directory and not removed
-        if directories[-1] == directory and self._may_share(directory):
-            if not removed:
-                transaction = await self._enter(call, Loc(directory), names)
-                return await self._carried_out(transaction, names, changing(transaction))
-            if (both := await self._enter_both(call, Loc(directory), names, removed[0])) is not None:
-                return await self._remove_directory(*both, names, changing)
-        marked = [Loc(gfid) for gfid in dict.fromkeys(directories)]
+    async def _change_alone(
+        self, call: Call, touched: Sequence[Loc], emptied: Loc | None, how: Sequence[Any]
+    ) -> Change[Any]:
+        """The same in a transaction of its own. `how`: the arguments of the `NameChange`, after the transaction."""
+        locks = [*map(EntryLock.on, touched), *([] if emptied is None else [EntryLock(emptied, None)])]
+        directories = _marked(touched)
         locked = sorted({lock.target.gfid for lock in locks})
-        with self._transactions.released(() if single_names else locked):
+        with self._transactions.released(() if len(locked) == 1 and emptied is None else locked):
             for gfid in locked:
                 await self._transactions.close(gfid)
             if not may_lock_and_mark(self._afr, directories):  # else the pre-op will tell which copies are good
-                for target in marked:
-                    await readable_for(self._afr, call, target)
-            for gfid in removed:
-                await readable_for(self._afr, call, Loc(gfid))
-            return await carried_out_alone(changing(Transaction(self._afr, Kind.ENTRY, locks, marked)))
+                for gfid in directories:
+                    await readable_for(self._afr, call, Loc(gfid))
+            if emptied is not None:
+                await readable_for(self._afr, call, Loc(emptied.gfid))
+            transaction = Transaction(self._afr, Kind.ENTRY, locks, [*map(Loc, directories)])
+            return await carried_out_alone(NameChange(transaction, *how))
 
     async def move(
         self, call: Call, old: Loc, new: Loc, spare: Callable[[Gfid], Awaitable[None]] | None = None
     ) -> Renamed:
         """Rename an object. A good copy tells what it replaces. If that is a folder, no client may put a name into it
         until it is gone. `spare` is called with the gfid of what is replaced, if the caller has not named it."""
-        locks = [EntryLock.on(old), EntryLock.on(new)]
-        directories = [new.parent, old.parent]  # after a crash between the two, the mark `moved` on the object decides
         place = Loc(parent=new.parent, name=new.name)
         # A strict read of a directory waits for its lock, which this move would hold: it would wait for itself.
         at_once = not self._afr.strict_reads and not self._sharing_is_on
-        if at_once and may_lock_and_mark(self._afr, directories):
+        if at_once and may_lock_and_mark(self._afr, (old.parent, new.parent)):
             try:
                 look = self.replaced(call, place, may_wait=False)
-                return await self._move_while_looking(call, old, new, locks, look, spare is not None)
+                return await self._move_while_looking(call, old, new, look, spare is not None)
             except LookFirst:
                 pass
         replaced = await self.replaced(call, place)
         while True:
             if spare is not None and replaced is not None:
                 await spare(replaced.gfid)
-            folder = [EntryLock(Loc(replaced.gfid), None)] if replaced is not None and replaced.is_dir else []
+            folder = Loc(replaced.gfid) if replaced is not None and replaced.is_dir else None
             gone = NULL_GFID if replaced is None else replaced.gfid
-            how = [*locks, *folder], directories, expecting(gone, old.gfid)
+            how = (old, new), folder, expecting(gone, old.gfid)
             try:
                 return await self.about_older_object(call, await self.change(*how, Translator.rename, call, old, new))
             except OSError as error:
@@ -327,21 +333,16 @@ class NameChanges:
                     raise  # the object at the new name is still the same: the caller has to look for the old one again
 
     async def _move_while_looking(
-        self,
-        call: Call,
-        old: Loc,
-        new: Loc,
-        locks: Sequence[EntryLock],
-        look: Coroutine[Any, Any, Iatt | None],
-        expects_nothing: bool,
+        self, call: Call, old: Loc, new: Loc, look: Coroutine[Any, Any, Iatt | None], expects_nothing: bool
     ) -> Renamed:
         """Lock the names and ask what stands at the new one in the same round."""
-        marked = [Loc(gfid) for gfid in dict.fromkeys((new.parent, old.parent))]
+        locks, marked = [EntryLock.on(old), EntryLock.on(new)], [*map(Loc, _marked((old, new)))]
         move = Move(
             Transaction(self._afr, Kind.ENTRY, locks, marked),
             call,
-            winding(Translator.rename, old, new),
-            touched=[Loc(parent=loc.parent, name=loc.name) for loc in (old, new)],
+            Translator.rename,
+            (old, new),
+            touched=(old, new),
             old=old,
             expects_nothing=expects_nothing,
             looking=self._afr.tasks.start(look),
@@ -359,13 +360,13 @@ class NameChanges:
     def learn(self, done: Change[Made]) -> Made:
         """Remember which copies of a new object are good. If `create` found an older object, or if a copy has missed a
         later change already, the copies are asked before the next read."""
-        afr = self._afr
-        state = afr.copies.inodes[done.reply.iatt.gfid]
-        if done.object_is_new and state.changed_at <= done.transaction.began:
+        afr, made = self._afr, done.reply
+        state = afr.copies.inodes[made.iatt.gfid]
+        if made.iatt.gfid == done.call.asked("gfid-req") and state.changed_at <= done.transaction.began:
             state.generation, state.readable = done.generation, done.done_on
             keys = afr.copies.keys
             stand_ins = keys.arbiters | keys.said_to_stand_in(done.call.xdata)
-            if stand_ins and done.reply.iatt.is_file and not done.done_on <= stand_ins:
+            if stand_ins and made.iatt.is_file and not done.done_on <= stand_ins:
                 state.stand_ins, state.witnesses = stand_ins, stand_ins & done.done_on
                 state.readable -= stand_ins
         else:
@@ -373,7 +374,7 @@ class NameChanges:
                 # Valid until the copies are asked. If the object loses its last name first, they never can be.
                 state.readable = done.done_on
             state.generation = NO_GENERATION
-        return done.reply
+        return made
 
     async def replaced(self, call: Call, place: Loc, may_wait: bool = True) -> Iatt | None:
         """The object that a rename is about to replace at `place`. Mostly there is none, and then only one good copy is
@@ -396,15 +397,11 @@ class NameChanges:
 
     # --- in an open transaction --------------------------------------------------------------------------------------
 
-    @cached_property
-    def _clients(self) -> Sequence[Translator]:
-        """The nodes below that reach a server, or that stand for one in a simulation."""
-        return [node for node in children_first(self._afr) if node.remote or isinstance(node, Chaining)]
-
     @property
     def _only_our_bricks(self) -> bool:
         """All bricks are in this process, or behind servers of volgraph that are up."""
-        return all(getattr(node, "chains", False) for node in self._clients)
+        servers = self._afr.servers
+        return not servers or all(getattr(node, "chains", False) for node in servers)
 
     @property
     def _sharing_is_on(self) -> bool:
@@ -414,25 +411,15 @@ class NameChanges:
         asked = self._afr.eager_entry_lock
         return asked == "on" or (asked == "auto" and self._only_our_bricks)
 
-    def _may_share(self, directory: Gfid) -> bool:
-        return self._sharing_is_on and self._transactions.may_keep(directory)
-
     async def _enter(self, call: Call, directory: Loc, names: SomeNames) -> OpenTransaction:
         """Join the open transaction of a directory, or begin one."""
 
         def begin() -> OpenTransaction:
-            own_mark = bool(self._clients) and self._only_our_bricks
+            own_mark = bool(self._afr.servers) and self._only_our_bricks
             return OpenTransaction(self._afr, Kind.ENTRY, [EntryLock(directory, None)], [directory], own_mark=own_mark)
 
         transactions = self._transactions
         return transactions.entered(directory.gfid, names) or await transactions.enter(call, directory, names, begin)
-
-    async def _carried_out(self, transaction: OpenTransaction, names: SomeNames, change: Change[Any]) -> Change[Any]:
-        if not self._transactions.try_at_once(transaction, names, change):
-            await self._transactions.finish(transaction, names, change)
-        if change.error is not None:
-            raise change.error
-        return change
 
     # --- the removal of a directory ----------------------------------------------------------------------------------
 
@@ -458,14 +445,8 @@ class NameChanges:
         return None
 
     async def _remove_directory(
-        self,
-        outer: OpenTransaction,
-        inner: OpenTransaction,
-        names: SomeNames,
-        changing: Callable[[Transaction], NameChange[Any]],
+        self, outer: OpenTransaction, inner: OpenTransaction, names: SomeNames, change: NameChange[Any]
     ) -> Change[Any]:
-        change = changing(outer)
-
         def let_go() -> None:
             if change.error is None and change.done_on == inner.live:
                 inner.announced = False  # its marks have gone with the directory
@@ -473,8 +454,12 @@ class NameChanges:
 
         change.let_go = let_go
         try:
-            return await self._carried_out(outer, names, change)
+            if not self._transactions.try_at_once(outer, names, change):
+                await self._transactions.finish(outer, names, change)
         except Exception:
             if not change.over:  # it could not begin, or met a bug: nothing else gives the directory back
                 let_go()
             raise
+        if change.error is not None:
+            raise change.error
+        return change

@@ -46,7 +46,9 @@ class Transacting(Protocol):
 def take_chains(afr: ReplicaSet, children: Collection[int]) -> bool:
     """Can these children be sent several fops in one message? With `laggard-timeout` it is not done: a late answer must
     tell which step is late."""
-    return not afr.laggard_timeout and all(getattr(afr.children[child], "chains", False) for child in children)
+    if not afr.servers or afr.laggard_timeout:
+        return False
+    return all(getattr(afr.children[child], "chains", False) for child in children)
 
 
 def may_lock_and_mark(afr: ReplicaSet, gfids: Collection[Gfid]) -> bool:

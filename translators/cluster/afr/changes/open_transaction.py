@@ -49,7 +49,7 @@ class OpenTransaction(Transaction):
 
     @property
     def gfid(self) -> Gfid:
-        return self.marked[0].gfid
+        return self.gfids[0]
 
     def enter_at_once(self, claim: Claim) -> bool:
         """Begin a turn. False if an earlier change touches the same: then nothing has happened."""

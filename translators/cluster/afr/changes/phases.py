@@ -40,6 +40,11 @@ class Phase:
     """Children that took the same step in an earlier phase. They count towards a quorum here."""
 
 
+def sent(name: str, answers: Answers[Any]) -> Phase:
+    """A phase whose fop was wound already. A generator that has got `flawless` answers need not yield at all."""
+    return Phase(name, lambda: answers)
+
+
 Phases: TypeAlias = Generator[Phase, Outcomes, R]
 """The steps of a change or of a part of it, in their order. `R` is what the generator returns."""
 
@@ -71,6 +76,8 @@ class Steps:
     """The caller was cancelled. A change that has not begun yet need not begin."""
     over: ReplyFuture[None] | None = None
     """Settled when a task of the graph has finished the phases. None if no such task was needed."""
+    ended: bool = False
+    """The generator has returned."""
     _phases: Phases[object] | None = None
     _finishers: int = 0
     _answers: Answers[Any] | None = None
@@ -89,8 +96,9 @@ class Steps:
             self._start_finisher()
 
     def _begin(self, phases: Phases[object]) -> None:
-        self._phases = phases
+        self._phases, self.ended = phases, False
         self.phase = next(phases, None)
+        self.ended = self.phase is None
 
     def _through_at_once(self) -> bool:
         """Run the phases while the children answer at once. True: the last phase is done."""
@@ -164,6 +172,9 @@ class Steps:
         assert self._phases is not None
         self._answers = None
         try:
-            self.phase = self._phases.send({self.index[outcome.child]: outcome for outcome in outcomes})
+            self.phase = self._phases.send(self.by_child(outcomes))
         except StopIteration:
-            self.phase = None
+            self.phase, self.ended = None, True
+
+    def by_child(self, outcomes: Sequence[Outcome[Any]]) -> Outcomes:
+        return {self.index[outcome.child]: outcome for outcome in outcomes}

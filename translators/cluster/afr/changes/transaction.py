@@ -45,7 +45,7 @@ from ..reads.inspecting import only_a_part
 from ..replica_set import ReplicaSet
 from ..verdict import combined_error
 from .one_message import lock_and_mark, may_lock_and_mark, take_chains, unmark_and_unlock
-from .phases import Outcomes, Phase, Phases, Steps
+from .phases import Outcomes, Phase, Phases, Steps, sent
 from .returned_copies import look_at_returned
 
 LATE_OBJECTS_MAX = 3
@@ -64,6 +64,8 @@ class Transaction:
     own_mark: bool = attrs.field(kw_only=True, default=False)
     """The marks stand under a key that only volgraph reads (see `changelog`)."""
 
+    gfids: list[Gfid] = attrs.field(init=False)
+    """Those of `marked`."""
     call: Call = attrs.field(init=False)
     """For locks and the changelog. It belongs to no client, because locks and marks must outlive the connection that
     asked for the change."""
@@ -124,6 +126,7 @@ class Transaction:
     _last_call_owned: Call = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
+        self.gfids = [target.gfid for target in self.marked]
         self._know_owner()
         self.steps = self.new_steps()
         self.began = self.afr.copies.moment
@@ -132,7 +135,8 @@ class Transaction:
         for gfid in self.gfids:  # a child that blames a copy may be down now, but this client has heard it before
             self._unblamed &= self.afr.copies.last_readable(gfid) or self._unblamed
         self.good = self.good_in_all = self.afr.suspects.prefer_trusted(self._unblamed)
-        self.locks = sorted(self.locks, key=lambda lock: lock.order)
+        if len(self.locks) > 1:
+            self.locks = sorted(self.locks, key=lambda lock: lock.order)
 
     def _know_owner(self) -> None:
         """Begin as a lock owner that no other transaction has had."""
@@ -141,7 +145,8 @@ class Transaction:
     def new_steps(self) -> Steps:
         """Runs phases of this transaction."""
         afr = self.afr
-        return Steps(afr.copies.index, afr.tasks, afr.finishing, afr.laggards.wait_policy(self._good_by_now))
+        wait = afr.laggards.wait_policy(self._good_by_now) if afr.laggard_timeout else None
+        return Steps(afr.copies.index, afr.tasks, afr.finishing, wait)
 
     def _good_by_now(self) -> frozenset[int]:
         """`good` without the copies that have missed a change of another kind since."""
@@ -154,10 +159,6 @@ class Transaction:
     def witnesses(self) -> frozenset[int]:
         """The stand-ins that take part."""
         return self.stand_ins & self.live
-
-    @property
-    def gfids(self) -> list[Gfid]:
-        return [target.gfid for target in self.marked]
 
     def owned(self, call: Call, asks: Xdata | None = None) -> Call:
         """The same call with this transaction as lock owner, and with the questions `asks`. The last result is kept,
@@ -175,11 +176,11 @@ class Transaction:
         is left. Raises ENOTCONN if too few children are up."""
         if not self._enough(self.live):
             raise fail(errno.ENOTCONN, f"{self.afr.name}: too few children are up")
-        if may_lock_and_mark(self.afr, self.gfids) and not self._may_go_unannounced():
+        if self.afr.servers and may_lock_and_mark(self.afr, self.gfids) and not self._may_go_unannounced():
             yield from self.begin_in_one_message()
         if not self.announced and not (yield from self._begin_step_by_step()):
             return False
-        if returned := (self._lacking_bytes & self.live) - self.stand_ins:
+        if self._lacking_bytes and (returned := (self._lacking_bytes & self.live) - self.stand_ins):
             yield from look_at_returned(self, returned)
             silent = returned & self.live - self._incomplete
             if silent and self.kind is Kind.DATA and self.good & self.live:
@@ -204,7 +205,7 @@ class Transaction:
 
     def _begin_step_by_step(self) -> Phases[bool]:
         yield from self._lock()
-        for _ in range(LATE_OBJECTS_MAX):
+        for _ in range(LATE_OBJECTS_MAX if self._not_found else 0):
             if not self._not_found or not self._may_go_on() or not (yield from self._found_late()):
                 break
             yield from self._lock()
@@ -219,7 +220,7 @@ class Transaction:
         try:
             await self.steps.run(phases)
         except Exception:
-            if self.steps.phase is not None:
+            if self.steps.phase is not None or (self.granted and not self.steps.ended):
                 self.leave_unknown()
                 self.steps.start(self.end())
             raise
@@ -228,9 +229,13 @@ class Transaction:
         """Take each lock on all children at once. If another client holds one, give all back, and wait for all of them
         in order."""
         for lock in self.locks:
-            outcomes = yield self.phase(
-                "lock", self.live, partial(lock.take, call=self.call, domain=self.domain, wait=False)
-            )
+            answers: Answers[Any] = Answers()
+            asked = sorted(self.live - self.afr.laggards.fences.keys())
+            lock.take(answers, self.afr.laggards.unfenced(asked), self.call, self.domain, False)
+            if answers.flawless:
+                self.granted += [(lock, child) for child in asked]
+                continue
+            outcomes = yield sent("lock", answers)
             failed = {child: outcome.errno for child, outcome in outcomes.items() if outcome.error is not None}
             fenced = self.afr.laggards.fenced  # a fenced child may still grant the lock
             self.granted += [(lock, child) for child in outcomes if child not in failed or child in fenced]
@@ -340,8 +345,11 @@ class Transaction:
         self.announced = True
         values = self.announcement
         for number, target in enumerate(self.marked, 1):
-            outcomes = yield self.phase("pre-op", self.live, partial(self.xattrop, target=target, values=values))
-            self.drop(outcomes)
+            answers: Answers[Any] = Answers()
+            self.xattrop(answers, self.afr.laggards.unfenced(self.live), target, values)
+            outcomes = self.steps.by_child(answers.outcomes) if answers.flawless else (yield sent("pre-op", answers))
+            if not answers.flawless:
+                self.drop(outcomes)
             for child in self.live:
                 self._read_blame(child, outcomes[child].reply.values)
             if not self._may_go_on():
@@ -503,7 +511,11 @@ class Transaction:
         moved object decides."""
         children: Collection[int] = self.live
         for target in marked:
-            outcomes = yield self.phase("post-op", children, partial(self.xattrop, target=target, values=values))
+            answers: Answers[Any] = Answers()
+            self.xattrop(answers, self.afr.laggards.unfenced(children), target, values)
+            if answers.flawless and not owed and self.moved is None:
+                continue
+            outcomes = yield sent("post-op", answers)
             self.drop(outcomes)  # a child that fails here keeps the mark of the pre-op
             children = {child for child, outcome in outcomes.items() if outcome.ok}
         if self._refusing:
@@ -512,7 +524,7 @@ class Transaction:
             told = {self.afr.copies.keys.incomplete: packed(self.kind, 1)}
             yield self.phase("post-op", refusing, partial(self.xattrop, target=marked[0], values=told))
         # Once more: a reader may have asked the copies after the change, and before the blame was on disk.
-        for gfid in self.gfids:
+        for gfid in self.gfids if owed else ():
             self.afr.copies.missed(gfid, owed)
         if not owed or self._enough(children):
             self.on_record |= owed
@@ -533,15 +545,12 @@ class Transaction:
     def _unlock(self) -> Phases[None]:
         """Give back every lock. A child that is out of reach drops its locks when the connection ends."""
         granted, self.granted = self.granted, []
-
-        def send() -> Answers[Any]:
-            answers: Answers[Any] = Answers()
-            for lock in self.locks:
-                holders = [child for taken, child in granted if taken is lock]
-                self.afr.laggards.give(answers, holders, lock, self.call, self.domain)
-            return answers
-
-        yield Phase("unlock", send)
+        answers: Answers[Any] = Answers()
+        for lock in self.locks:
+            holders = [child for taken, child in granted if taken is lock]
+            self.afr.laggards.give(answers, holders, lock, self.call, self.domain)
+        if not answers.flawless:
+            yield sent("unlock", answers)
 
     # --- what the phases share ---------------------------------------------------------------------------------------
 
