@@ -43,7 +43,7 @@ class Names:
 
     def _making(self, caller: Caller) -> Call:
         """A call that has the gfid for a new object, or for one that a person has put into a brick."""
-        return caller.full.with_xdata({"gfid-req": self.session.graph.seams.new_gfid()})
+        return caller.brief.with_xdata({"gfid-req": self.session.graph.seams.new_gfid()})
 
     # --- making ------------------------------------------------------------------------------------------------------
 

@@ -12,10 +12,9 @@ from __future__ import annotations
 import errno
 import os
 import struct
-from contextlib import suppress
 
 from volgraph.graph import NULL_GFID, Gfid, Loc, fail
-from volgraph.graph.lazy_attrs import frozen
+from volgraph.graph.lazy_attrs import define
 from volgraph.graph.types import NAME_BYTES_MAX
 
 from .members import Members
@@ -26,7 +25,7 @@ _NAMES, _BYTES = 1, 2
 """What the intent is about. The first release knows only names."""
 
 
-@frozen
+@define
 class Intent:
     """A name that is made, linked or removed. With `old_name`, a move: the name to which an object moves."""
 
@@ -121,12 +120,14 @@ async def declare(members: Members, gfid: Gfid, intent: Intent) -> None:
 async def withdraw(members: Members, gfid: Gfid) -> None:
     """Remove the intent of a change that is complete. Where that fails, the next client that meets the intent finds
     nothing left to do and removes it."""
-    with suppress(OSError):
-        if gfid in members.journal.under_way:
-            await members.journal.remove(gfid)
-        else:
+    if gfid in members.journal.under_way:
+        await members.journal.remove(gfid)
+    else:
+        try:
             await members.namespace.removexattr(members.own_call(), Loc(gfid), members.intent_key)
-        members.inodes[gfid].has_intent = False
+        except OSError:
+            return
+    members.inodes[gfid].has_intent = False
 
 
 async def intent_on(members: Members, gfid: Gfid) -> Intent | None:

@@ -71,9 +71,11 @@ class Journal:
         """The change is complete. If its record stays, the next program finds nothing left to do."""
         del self.under_way[gfid]
         place = self._places.pop(gfid)
-        if self._file is not None:
-            with suppress(OSError):
+        try:
+            if self._file is not None:
                 await self._namespace.writev(self._call, self._file, _EMPTY, place * RECORD_BYTES)
+        except OSError:
+            pass
         self._free.append(place)  # not before: this write could otherwise come after that of the next record
 
     def drop(self, gfid: Gfid) -> None:

@@ -7,7 +7,7 @@ import struct
 from contextlib import suppress
 
 from volgraph.graph import Fd, Gfid, Iatt, Loc, LookedUp, Translator
-from volgraph.graph.lazy_attrs import frozen
+from volgraph.graph.lazy_attrs import define
 
 from .members import Members
 
@@ -18,7 +18,7 @@ _LABEL = struct.Struct(">B16sQq")
 _VERSION = 1
 
 
-@frozen
+@define
 class Label:
     """`disk`: the id of the child's disk, as hexadecimal digits. Size and time are those of the last flush after a
     write."""

@@ -128,6 +128,10 @@ class Leases:
     def has(self, child: Translator) -> bool:
         return child in self._held
 
+    @property
+    def has_all(self) -> bool:
+        return len(self._held) == len(self._unify.children) + 1  # the namespace, too
+
     async def take(self, child: Translator) -> bool:
         """Take the lease of a child, unless a mover has or wants it. True if it is held now."""
         now = self._unify.seams.clock.monotonic()

@@ -92,6 +92,8 @@ class Members:
         """Of the file that was written and flushed last. The next one may be as long."""
         self.generation = 0
         """Grows each time that a member comes up, as it may have missed changes while it was down."""
+        self.turns = 0
+        """Grows each time that a member comes or goes."""
         self.looking: ReplyFuture[None] | None = None
         """A look at the disks (see looking.py), perhaps over."""
         self.looked = -1

@@ -156,7 +156,7 @@ async def _put_on_first(
     Children at which a mover is at work come last. It may be emptying them: then it must not miss the file.
     """
     refusals: dict[Translator, OSError] = {}
-    if not all(map(members.leases.has, children)):
+    if not (members.leases.has_all or all(map(members.leases.has, children))):
         leased = [child for child in children if await members.leases.take(child)]
         children = [*leased, *(child for child in children if child not in leased)]
     for child in children:

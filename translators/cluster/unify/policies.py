@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import errno
 import math
+from bisect import bisect
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 from hashlib import blake2b
+from itertools import accumulate
 from operator import attrgetter
 from random import Random
 from typing import TYPE_CHECKING, TypeAlias
@@ -56,8 +58,11 @@ def by_free_space(rooms: Sequence[Room], name: bytes, directory: bytes, chance: 
     space is next."""
     if len(rooms) < 2:
         return rooms
-    (first,) = chance.choices(rooms, [room.free or 1 for room in rooms])
-    return [first, *sorted([room for room in rooms if room is not first], key=_BY_FREE, reverse=True)]
+    order = sorted(rooms, key=_BY_FREE, reverse=True)
+    ends = [*accumulate(map(_BY_FREE, order))]
+    place = bisect(ends, chance.random() * ends[-1], hi=len(ends) - 1) if ends[-1] else chance.randrange(len(ends))
+    order.insert(0, order.pop(place))
+    return order
 
 
 def in_turn(rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random) -> Sequence[Room]:

@@ -30,6 +30,9 @@ class Scheduler:
     turn: int = 0
     """The number of the child whose turn it is."""
     _rooms: Mapping[Translator, Room] = {}
+    _all: Sequence[Room] = ()
+    """The same in the order of the children, if all of them were up when `Members.turns` was `_all_at`."""
+    _all_at: int = 0
     _least_free: float = -1
     """What the child with the least room has free; -1 if a child is nearly full."""
     _spare: float = 0
@@ -41,20 +44,36 @@ class Scheduler:
     async def order(self, loc: Loc, besides: Collection[Translator] = ()) -> list[Translator]:
         """The children for a new file, the best one first. ENOTCONN if none of them may get it."""
         members = self.members
-        up = members.children_up
-        in_turn = (*members.children[self.turn :], *members.children[: self.turn])
-        if len(up) < len(in_turn) or besides or self.read_only:
-            left_out = {*besides, *(child for child in in_turn if child not in up or child.name in self.read_only)}
-            in_turn = tuple(child for child in in_turn if child not in left_out)
-        alone = len(members.children) == 1
-        rooms = {child: Room(child.name) for child in in_turn} if alone else await self.rooms(in_turn)
-        offered = [rooms[child] for child in in_turn if child.name not in members.draining]
+        if besides or not self._all_take_files():
+            offered = await self._offered(besides)
+        else:
+            offered = [*self._all[self.turn :], *self._all[: self.turn]]
         chosen = self.policy(offered, loc.name, loc.parent, members.unify.seams.random) if offered else ()
         if not chosen:
             raise fail(errno.ENOTCONN, f"{members.name}: no child that may get this file is up")
         if members.last_size > self._least_free:
             chosen = sorted(chosen, key=self._is_nearly_full)
         return [members.by_name[room.name] for room in chosen]
+
+    def _all_take_files(self) -> bool:
+        """The usual case: no child is left out, and what `_all` says of them still holds."""
+        members = self.members
+        if len(self._all) < len(members.children) or members.draining or members.kept_out or self.read_only:
+            return False
+        return self._all_at == members.turns and self._are_known(members.children)
+
+    async def _offered(self, besides: Collection[Translator]) -> Sequence[Room]:
+        """The children that may get a file, beginning with the one whose turn it is."""
+        members = self.members
+        up, turns = members.children_up, members.turns
+        in_turn = (*members.children[self.turn :], *members.children[: self.turn])
+        left_out = {*besides, *(child for child in in_turn if child not in up or child.name in self.read_only)}
+        in_turn = tuple(child for child in in_turn if child not in left_out)
+        alone = len(members.children) == 1
+        rooms = {child: Room(child.name) for child in in_turn} if alone else await self.rooms(in_turn)
+        if not (left_out or alone):
+            self._all, self._all_at = [rooms[child] for child in members.children], turns
+        return [rooms[child] for child in in_turn if child.name not in members.draining]
 
     def placed(self, child: Translator) -> None:
         """The child has got the file."""
@@ -85,7 +104,7 @@ class Scheduler:
         outcomes = await fan_out(children, Translator.statfs, members.own_call(), ROOT_LOC)
         with suppress(OSError):
             await draining
-        self._rooms = {each.child: _room(each) for each in outcomes}
+        self._rooms, self._all = {each.child: _room(each) for each in outcomes}, ()
         rooms = self._rooms.values()
         has_full = any(map(self._is_nearly_full, rooms))
         self._least_free = -1 if has_full else min((room.free for room in rooms), default=-1)

@@ -222,6 +222,7 @@ class Unify(OnePlace):
         if event.source not in self.below or not isinstance(event, (ChildUp, ChildDown, ChildChanged)):
             super().notify(event)
             return
+        self.members.turns += 1
         self.members.leases.lose(event.source)
         if isinstance(event, ChildUp):
             self.members.generation += 1

@@ -54,17 +54,22 @@ class Marks:
         """Set attributes. EEXIST ENODATA (by the flags of setxattr(2)) ENOSPC."""
         if any(map(index_of, values)):
             self.count(gfid, at, self.counters(gfid, at), values, flags)
-        elif any(key.startswith(AFR_PREFIX) for key in values):
-            self.spare_room.lend(partial(self.metadata.set_all, gfid, at, values, flags))
         else:
-            self.metadata.set_all(gfid, at, values, flags)
+            self._set_others(gfid, at, values, flags)
+
+    def _set_others(self, gfid: Gfid, at: Where, values: Mapping[str, bytes], flags: int = 0) -> None:
+        """None is a counter. The other notes of a mirror get room on a full disk, too."""
+        for key in values:
+            if key.startswith(AFR_PREFIX):
+                return self.spare_room.lend(partial(self.metadata.set_all, gfid, at, values, flags))
+        return self.metadata.set_all(gfid, at, values, flags)
 
     def set_first(self, gfid: Gfid, at: Where, values: Mapping[str, bytes]) -> None:
         """As `set`, for a new object: it has no counters yet."""
         if any(map(index_of, values)):
             self.count(gfid, at, {}, values)
         else:
-            self.set(gfid, at, values)
+            self._set_others(gfid, at, values)
 
     def count(
         self, gfid: Gfid, at: Where, before: Mapping[str, bytes], values: Mapping[str, bytes], flags: int = 0

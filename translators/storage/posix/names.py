@@ -108,8 +108,8 @@ class NameFops:
         kind = mode_bits.S_IFMT(mode) or mode_bits.S_IFREG
         if kind in (mode_bits.S_IFDIR, mode_bits.S_IFLNK):
             raise fail(errno.EINVAL, os.fsdecode(loc.name))
-        if kind == mode_bits.S_IFREG and (file := requested_file(call)) is not None:
-            return ReadyReply(self._make_whole(call, loc, mode, umask, file))
+        if kind == mode_bits.S_IFREG:
+            return ReadyReply(self._make_file(call, loc, mode, umask, requested_file(call)))
         device = rdev if kind in (mode_bits.S_IFCHR, mode_bits.S_IFBLK) else 0
         check_device(device)
 
@@ -119,15 +119,17 @@ class NameFops:
 
         return ReadyReply(self._make(call, loc, kind, mode, umask, build))
 
-    def _make_whole(self, call: Call, loc: Loc, mode: int, umask: int, file: WholeFile) -> Made:
-        """Make a file with its contents."""
+    def _make_file(self, call: Call, loc: Loc, mode: int, umask: int, file: WholeFile | None) -> Made:
+        """Make a file, empty or with its contents. It is open meanwhile: by its path each attribute would take three
+        times as long."""
 
         def build(dir_fd: int, name: bytes, mode: int) -> int:
             return self.node.disk.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, mode, dir_fd=dir_fd)
 
         making = self._making(call, loc, self._parent(loc), mode_bits.S_IFREG, mode, umask, build)
-        making.file = file
-        self.node.brick.reserve.written(call, len(file.contents))
+        if file is not None:
+            making.file = file
+            self.node.brick.reserve.written(call, len(file.contents))
         iatt = making.run()
         self.node.disk.close(making.descriptor)
         return self._made(making, iatt)
