@@ -7,6 +7,7 @@ To be read in this order:
     background, users       what only the commands need
     health                  `volgraph status DIR`: the program that serves a mount tells how the volume is
     device                  reads what the kernel asks, and answers
+    lingering               waits a moment for the next request
     kernel                  the layout of its messages
     requests                the function for each request
     names, attributes, files, directories, locks   these functions: they call the fops of the volume

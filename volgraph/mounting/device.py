@@ -25,6 +25,7 @@ from volgraph.volspec.errors import printable
 
 from . import kernel
 from .kernel import ANSWER, REQUEST, Request
+from .lingering import Lingering
 from .requests import Answering, answering
 from .session import Session
 
@@ -89,6 +90,7 @@ class Device:
     """It was unmounted."""
     _answering: dict[int, Answering] = attrs.field(init=False)
     _buffers: Buffers = attrs.field(init=False)
+    _lingering: Lingering = attrs.field(init=False)
     _loop: asyncio.AbstractEventLoop = attrs.field(init=False)
     _tasks: set[asyncio.Task[None]] = attrs.field(init=False, factory=set)
     _waiting: dict[int, asyncio.Task[None]] = attrs.field(init=False, factory=dict)
@@ -101,6 +103,7 @@ class Device:
     def __attrs_post_init__(self) -> None:
         self._answering = answering(self.session)
         self._buffers = Buffers(MESSAGE_BYTES_MAX)
+        self._lingering = Lingering(self.file)
         self._loop = asyncio.get_running_loop()
 
     def start(self) -> None:
@@ -137,6 +140,8 @@ class Device:
         while not self.ended.settled:
             work = self._next()
             if work is None:
+                if len(self._tasks) == 1 and self._lingering.until_request():
+                    continue
                 self._news = self._loop.create_future()
                 await self._news
             else:
