@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Sequence
+from functools import partial
 from typing import Protocol, TypeAlias
 
 from .errors import fail
-from .futures import ReplyFuture
+from .futures import ReadyReply, ReplyFuture
 from .replies import LookedUp
-from .tasks import Tasks, started
+from .tasks import Tasks
 from .types import NULL_GFID, Call, Gfid, Iatt, Loc
 
 Way: TypeAlias = Sequence[Loc]
@@ -41,32 +42,50 @@ def look_along(node: Node, call: Call, way: Way) -> Awaitable[LookedUp]:
     return _look_at_each(node, call, way)
 
 
-async def _look_at_each(node: Node, call: Call, way: Way) -> LookedUp:
-    """Look up all places at the same time."""
+def _look_at_each(node: Node, call: Call, way: Way) -> ReplyFuture[LookedUp]:
+    """Look up all places at the same time. No task waits for the answers: it would cost more than they do."""
     *above, last = way
     plain = call.with_xdata(None)
     coming = [_asked(node, plain, Loc(parent=place.parent, name=place.name)) for place in above]
-    answer = _asked(node, call, last)
-    for place, directory in zip(above, coming, strict=True):
-        if await _found(directory) != place.gfid:
-            raise fail(errno.ESTALE, place.name)
-    return await answer
+    coming.append(_asked(node, call, last))
+    answer: ReplyFuture[LookedUp] = ReplyFuture()
+
+    def go_on(at: int) -> None:
+        """Take the answers in their order, as far as they have come."""
+        try:
+            while at < len(above) and coming[at].settled:
+                if _found(coming[at]) != way[at].gfid:
+                    raise fail(errno.ESTALE, way[at].name)
+                at += 1
+            if coming[at].settled:
+                answer.resolve(coming[at].result())
+            else:
+                coming[at].when_settled(partial(go_on, at))
+        except Exception as error:
+            answer.reject(error)
+
+    go_on(0)
+    return answer
 
 
-def _asked(node: Node, call: Call, loc: Loc) -> Awaitable[LookedUp]:
+def _asked(node: Node, call: Call, loc: Loc) -> ReplyFuture[LookedUp]:
     """The answer to a lookup that has begun."""
+    known: ReplyFuture[LookedUp] = ReplyFuture()
     try:
-        return started(node.lookup(call, loc), node.tasks)
+        answer = node.lookup(call, loc)
     except OSError as error:
-        failed: ReplyFuture[LookedUp] = ReplyFuture()
-        failed.reject(error)
-        return failed
+        known.reject(error)
+        return known
+    if not isinstance(answer, ReadyReply):
+        return node.tasks.coming(answer)
+    known.resolve(answer.value)
+    return known
 
 
-async def _found(answer: Awaitable[LookedUp]) -> Gfid:
+def _found(answer: ReplyFuture[LookedUp]) -> Gfid:
     """The object that a lookup has found; NULL_GFID if there is none. ENOTCONN: the node is gone."""
     try:
-        return (await answer).iatt.gfid
+        return answer.result().iatt.gfid
     except OSError as error:
         if error.errno == errno.ENOTCONN:
             raise

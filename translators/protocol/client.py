@@ -509,6 +509,8 @@ class Client(Translator):
     def lookup_along(self, call: Call, way: Way) -> Awaitable[LookedUp]:
         """One message, if the server understands it."""
         if self._ready is None or not self._ready.limits.ways or not 1 < len(way) <= PLACES_MAX:
+            if self._ready is not None and self._ready.connection is not None and len(way) > 1:
+                self._ready.connection.hold()  # the lookups leave together
             return look_along(self, call, way)
         return self._wind(BY_FOP["lookup"], call.with_xdata({**(call.xdata or {}), WAY_KEY: encode_way(way)}), way[-1])
 

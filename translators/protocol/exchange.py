@@ -50,7 +50,7 @@ LOCKING_SECONDS = 3.0
 """How long a server may take to notice that the old connection has ended, and its locks with it."""
 
 
-@attrs.define(eq=False, repr=False)
+@attrs.define(eq=False, repr=False, on_setattr=attrs.setters.NO_OP)
 class Exchange(Translator):
     """Every fop goes to the present child, and is counted until it is answered."""
 

@@ -10,8 +10,6 @@ import errno
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
-import attrs
-
 from volgraph.graph import (
     Call,
     Gfid,
@@ -24,6 +22,7 @@ from volgraph.graph import (
     fail,
     fan_out,
 )
+from volgraph.graph.errors import with_errno
 from volgraph.graph.lazy_attrs import define
 
 from . import directories
@@ -74,11 +73,17 @@ class Search:
 
     async def ask(self, children: Iterable[Translator | None]) -> None:
         """Only those that are up, and were not asked yet."""
-        some = [child for child in children if child is not None and child not in self.answers]
-        for outcome in await fan_out(
-            [child for child in some if child.state is State.UP], Translator.lookup, self.call, self.loc
-        ):
+        some = [each for each in children if each is not None and each not in self.answers and each.state is State.UP]
+        if len(some) == 1:  # this needs no task
+            outcome: Outcome[LookedUp] = Outcome(some[0])
+            try:
+                outcome.value = await some[0].lookup(self.call, self.loc)
+            except OSError as error:
+                outcome.error = with_errno(error)
             self.answers[outcome.child] = outcome
+        elif some:
+            for outcome in await fan_out(some, Translator.lookup, self.call, self.loc):
+                self.answers[outcome.child] = outcome
 
     def target_of(self, child: Translator | None) -> Translator | None:
         """Where the link file of a child leads to. None: the child has none."""
@@ -124,7 +129,7 @@ class Search:
         if target is not None and target not in (place, *others):
             others.append(target)
         iatt, copied = reply.iatt, target is not None and looks_copied(reply.iatt)
-        shown = attrs.evolve(reply, iatt=without_copied_mode(iatt) if copied else iatt, xdata=without_own(reply.xdata))
+        shown = LookedUp(without_copied_mode(iatt) if copied else iatt, reply.postparent, without_own(reply.xdata))
         return Found(shown, place, others, hidden, target if copied else None)
 
     def error(self, hashed: Translator | None) -> OSError:
@@ -178,11 +183,12 @@ async def find(
     if first is not None and first.error is not None and first.errno not in UNCERTAIN:
         raise first.error  # about the name itself, or the caller's rights
     await search.ask([search.target_of(hashed)])
-    if search.is_dir or search.file(hashed) is None:
+    found = None if search.is_dir else search.file(hashed)
+    if found is None:
         await search.ask(children.all)
-    if search.is_dir:
-        return await _directory(children, call, loc, search.answers)
-    found = search.file(hashed)
+        if search.is_dir:
+            return await _directory(children, call, loc, search.answers)
+        found = search.file(hashed)
     if found is None:
         if not everywhere and len(search.answers) == len(children.all) and search.all_lack_it:
             children.found_free(loc)  # for the caller, who may be about to make it

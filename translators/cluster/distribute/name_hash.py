@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Sequence
+from functools import lru_cache
 
 DELTA = 0x9E3779B9
 """TEA's constant."""
@@ -24,8 +25,10 @@ RSYNC_NAMES = r"^\.(.+)\.[^.]+$"
 on the right child from the start."""
 
 Key = tuple[int, int, int, int]
+_words = struct.Struct("<4I").unpack
 
 
+@lru_cache(maxsize=1024)  # each step of a change asks for it
 def hash_of(name: bytes) -> int:
     """A number of 32 bits."""
     state = BEGINNING
@@ -74,11 +77,6 @@ def _stirred(state: tuple[int, int], key: Key, rounds: int, lanes: int = 1) -> t
         left = (left + (((right << 4) + one) ^ (right + add) ^ ((right >> 5 & word) + two))) & word
         right = (right + (((left << 4) + three) ^ (left + add) ^ ((left >> 5 & word) + four))) & word
     return (state[0] + left) & word, (state[1] + right) & word
-
-
-def _words(block: bytes) -> Key:
-    one, two, three, four = (int.from_bytes(block[at : at + 4], "little") for at in range(0, BLOCK_BYTES, 4))
-    return one, two, three, four
 
 
 def _last_block(rest: bytes, length: int) -> bytes:

@@ -252,7 +252,7 @@ class OpenTransactions:
         """End an object's transaction before its children are flushed. The end need not be over by then, unless bytes
         are to be fsynced: a cluster below tells the error of that only once, to the fsync or to the flush."""
         transaction = self._by_gfid.get(gfid)
-        if transaction is not None and not transaction.users and transaction.ends_unwatched:
+        if transaction is not None and not transaction.users and transaction.ends_plainly:
             self.close_soon(gfid)
         else:
             await self.close(gfid)

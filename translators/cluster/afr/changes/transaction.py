@@ -436,19 +436,20 @@ class Transaction:
             self.afr.healer.wake_later()  # a child that stays up would wake no healer
 
     @property
-    def ends_unwatched(self) -> bool:
+    def ends_plainly(self) -> bool:
         """True if every copy has done the same, and nothing is to be fsynced: then only marks and locks are to be taken
-        back, by one message. No caller has to wait until servers have done that. If this client dies first, equal
-        copies keep a mark.
+        back. False with `laggard-timeout`, as a caller must hear of a late answer."""
+        everywhere = len(self.live) == len(self.afr.copies.keys.pending)
+        return everywhere and not (self.outcome_unknown or self.blamed or self.unstable or self.afr.laggard_timeout)
+
+    @property
+    def ends_unwatched(self) -> bool:
+        """True if that takes one message. No caller has to wait until servers have carried it out. If this client dies
+        first, equal copies keep a mark.
 
         Bricks of GlusterFS take two messages, the second after the answer to the first. If the caller did not wait for
-        that, and then computed for long, its locks would keep all other clients waiting.
-
-        False with `laggard-timeout`, as a caller must hear of a late answer."""
-        everywhere = len(self.live) == len(self.afr.copies.keys.pending)
-        if not everywhere or self.outcome_unknown or self.blamed or self.unstable or self.afr.laggard_timeout:
-            return False
-        return take_chains(self.afr, self.live)
+        that, and then computed for long, its locks would keep all other clients waiting."""
+        return self.ends_plainly and take_chains(self.afr, self.live)
 
     def _close(self) -> Phases[None]:
         self.afr.changed()
