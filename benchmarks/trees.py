@@ -23,31 +23,32 @@ HEAL_BOUND = 5.0
 
 
 async def trees(scale: Scale) -> Table:
-    files = max(scale.calls // 4, 1)
+    files, missed = max(scale.calls // 4, 1), max(scale.calls * 2 // 3, 1)
     copied, healed, synced, once, plain = Series(), Series(), Series(), Series(), Series()
     rsync = shutil.which("rsync")
     for _ in range(min(scale.turns, TURNS)):
         with TemporaryDirectory(prefix="volgraph-bench-") as name:
             folder = Path(name)
             fill(folder / "tree", files)
+            fill(folder / "more", missed)
             async with volgraph.open(mirror(folder, "ab")) as vol:
                 copied.add(*await took(vol.copy_in(folder / "tree", "/tree"), files))
             async with volgraph.open(mirror(folder, "a")) as vol:  # the spec leaves out b, which misses all of this
-                await vol.copy_in(folder / "tree", "/missed")
+                await vol.copy_in(folder / "more", "/missed")
             async with volgraph.open(mirror(folder, "ab")) as vol:
-                healed.add(*await took(vol.heal(), files))
+                healed.add(*await took(vol.heal(), missed))
                 assert (await vol.pending()).clean
             if rsync:
                 both = [run(rsync, "-a", f"{folder}/tree", f"{folder}/{goal}", files=files) for goal in ("x", "y")]
                 synced.add(sum(both), 0.0)
-                once.add(both[0], 0.0)
+                once.add(run(rsync, "-a", f"{folder}/more", f"{folder}/z", files=missed), 0.0)
             plain.add(
                 sum(run("cp", "-a", f"{folder}/tree", f"{folder}/{goal}", files=files) for goal in ("v", "w")), 0.0
             )
     rows = [
         beside(COPY_BOUND, f"copy_in of {files} files", copied, "rsync -a, twice", synced),
         Row(f"copy_in of {files} files, again", copied, "cp -a, twice", plain),
-        beside(HEAL_BOUND, f"heal of {files} files", healed, "rsync -a", once),
+        beside(HEAL_BOUND, f"heal of {missed} files", healed, "rsync -a", once),
     ]
     return Table("trees", "small files in two local copies, a file, against rsync and cp (wall time)", "wall", rows)
 
