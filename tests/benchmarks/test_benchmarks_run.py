@@ -48,7 +48,7 @@ LOCAL_ROWS = {
         "1 MiB in sequence",
         "create + close",
     ],
-    "trees": ["copy_in of 5 files", "copy_in of 5 files, again", "heal of 5 files"],
+    "trees": ["copy_in of 5 files", "copy_in of 5 files, again", "heal of 13 files"],
     "sharing": [
         "4 KiB write, others may come in",
         "4 KiB write, through its owner",

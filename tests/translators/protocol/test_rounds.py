@@ -112,7 +112,7 @@ def test_a_server_that_takes_no_chain_gets_one_call_after_the_other(monkeypatch:
             ]  # nothing is on its way: the caller may now compute
             return found
 
-    assert run(main, 1).value == {"create": 5, "write": 3, "write again": 1, "flush": 3, "rename": 7, "unlink": 5}
+    assert run(main, 1).value == {"create": 5, "write": 3, "write again": 1, "flush": 2, "rename": 7, "unlink": 5}
 
 
 @pytest.mark.parametrize("named", [True, False])

@@ -28,9 +28,6 @@ from .brick import Brick
 from .client_times import ClientTimes
 from .life import PosixLife
 
-PLACE_OF = b"/proc/self/fd/%d"
-"""A symlink to the place where an open directory is now."""
-
 
 @define(eq=False)
 class Glancing:
@@ -57,7 +54,7 @@ class Glancing:
         """The brick was opened anew, perhaps on another disk. False: a lookup has to find its times first."""
         if self.node.works_apart or not self.times.known_of(brick):
             return False
-        self._brick, self._root = brick, brick.disk.readlink(PLACE_OF % brick.root_fd).rstrip(b"/") + b"/"
+        self._brick, self._root = brick, _place_of(brick, brick.root_fd).rstrip(b"/") + b"/"
         return True
 
     def _found(self, brick: Brick, call: Call, loc: Loc, path: bytes) -> Iatt | None:
@@ -68,7 +65,7 @@ class Glancing:
         above = path[: -len(loc.name) - 1]
         if above:
             # The kernel names no symlink here, and no place where the directory was once.
-            place = brick.disk.readlink(PLACE_OF % brick.directory(loc.parent))
+            place = _place_of(brick, brick.directory(loc.parent))
             if place != self._root + above:
                 if not place.startswith(self._root):
                     brick.when_astray()
@@ -88,3 +85,8 @@ class Glancing:
         if loc.gfid == NULL_GFID or brick.disk.fstat(brick.directory(loc.gfid)).st_ino != st.st_ino:
             return None
         return Iatt(loc.gfid, st)
+
+
+def _place_of(brick: Brick, fd: int) -> bytes:
+    """Where an open directory is now."""
+    return brick.disk.readlink(b"/proc/self/fd/%d" % fd)

@@ -1,0 +1,60 @@
+"""A plain path on local disks takes a shorter way than others. Both ways give the same answers."""
+
+import errno
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import attrs
+import pytest
+
+import volgraph
+from volgraph.translators import Afr, Memory, Posix
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture
+async def vol(tmp_path: Path) -> AsyncIterator[volgraph.Volume]:
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    async with volgraph.open(Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in "ab"])) as vol:
+        await vol.mkdir("/d")
+        await vol.write_bytes("/d/f", b"text")
+        await vol.write_bytes("/d/.hidden \udcff", b"")
+        await vol.symlink("f", "/d/link")
+        yield vol
+
+
+@pytest.mark.parametrize("path", ["/d/f", "d/f", Path("/d/f"), b"/d/f", "./d/f", "//d/f", "/d/../d/./f", "/d/link"])
+async def test_each_way_to_write_a_path_leads_to_the_file(vol: volgraph.Volume, path: str) -> None:
+    for _ in range(3):  # the first call after a pause lets other tasks run, and takes the long way
+        assert (await vol.stat(path)).st_size == 4
+        assert await vol.read_bytes(path) == b"text"
+
+
+@pytest.mark.parametrize(
+    ("path", "code"),
+    [("", errno.ENOENT), ("/d/free", errno.ENOENT), ("/d/f/", errno.ENOTDIR), ("/d/f/.", errno.ENOTDIR)],
+)
+async def test_errors_name_the_path(vol: volgraph.Volume, path: str, code: int) -> None:
+    for method in (vol.stat, vol.unlink, vol.read_bytes) * 2:
+        with pytest.raises(OSError) as caught:
+            await method(path)
+        assert (caught.value.errno, caught.value.filename) == (code, path)
+
+
+async def test_a_name_that_is_free_is_not_moved(vol: volgraph.Volume) -> None:
+    for new in ("/d/other", "/d/f") * 2:
+        with pytest.raises(FileNotFoundError):
+            await vol.rename("/d/free", new)
+    assert sorted(await vol.listdir("/d")) == [".hidden \udcff", "f", "link"]
+
+
+def test_a_mirror_with_an_open_of_its_own_is_not_trusted_to_give_fds_back() -> None:
+    @attrs.define(eq=False)
+    class Counting(Afr):
+        async def open(self, call, loc, flags, fd):
+            return await Afr.open(self, call, loc, flags, fd)
+
+    assert Afr("mirror", [Memory("a")]).gives_back_fds
+    assert not Counting("mirror", [Memory("a")]).gives_back_fds
