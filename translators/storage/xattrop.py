@@ -29,22 +29,30 @@ def join_all(
     Values that become zero are stored last. So a crash on the way leaves a mark too many, never one too few. EINVAL a
     length that does not fit; EOVERFLOW; EOPNOTSUPP an unknown kind.
     """
+    answer, to_store = _join_all(kind, tuple(stored.items()), tuple(values), tuple(map(bytes, values.values())))
+    return answer.copy(), to_store.copy()
+
+
+@lru_cache(maxsize=64)
+def _join_all(
+    kind: XattropKind, before: tuple[tuple[str, bytes], ...], keys: tuple[str, ...], values: tuple[bytes, ...]
+) -> tuple[dict[str, bytes], dict[str, bytes]]:
+    """Most transactions count alike, so the last results are kept."""
+    stored = dict(before)
     answer: dict[str, bytes] = {}
     set_to: dict[str, bytes] = {}
     cleared: dict[str, bytes] = {}
-    for key, sent in values.items():
-        answer[key], after, zero = _join_one(kind, stored.get(key), bytes(sent), key in BELOW_ZERO)
+    for key, sent in zip(keys, values, strict=True):
+        answer[key], after, zero = _join_one(kind, stored.get(key), sent, key in BELOW_ZERO)
         if after is not None:
             (cleared if zero else set_to)[key] = after
     return answer, set_to | cleared if cleared else set_to
 
 
-@lru_cache(maxsize=64)
 def _join_one(
     kind: XattropKind, before: bytes | None, sent: bytes, below_zero: bool
 ) -> tuple[bytes, bytes | None, bool]:
-    """For one key: the answer, the value to store or None, and whether that is zero. Most transactions count alike, so
-    the last results are kept."""
+    """For one key: the answer, the value to store or None, and whether that is zero."""
     after = _add(4, before, sent, below_zero) if below_zero and kind == ADD else _joiner(kind)(before, sent)
     changes = any(sent)
     earlier = bytes(len(after)) if before is None else before

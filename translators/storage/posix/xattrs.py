@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Mapping
+from functools import lru_cache
 from socket import gethostname
 
 from volgraph.graph import (
@@ -185,9 +186,7 @@ class XattrFops:
         if call.uid:
             access_checks.check_xattrop(brick, call, at, values)
         stored = brick.marks.counters(gfid, at)
-        for key in values:
-            check_counter_name(key)
-        if all(map(index_of, values)):
+        if _are_counters(tuple(values)):
             answer, wanted = join_all(kind, stored, values)
         else:
             found = {key: brick.metadata.get(gfid, at, key) for key in values if index_of(key) is None}
@@ -207,3 +206,11 @@ class XattrFops:
             return slot.gfid, slot.fd
         found = self.objects.unopened(fd)
         return found.gfid, found.where
+
+
+@lru_cache(maxsize=256)
+def _are_counters(keys: tuple[str, ...]) -> bool:
+    """Are all these marks of replication? EPERM ERANGE EINVAL: no xattrop may change one of them."""
+    for key in keys:
+        check_counter_name(key)
+    return all(map(index_of, keys))
