@@ -175,3 +175,35 @@ async def test_only_root_gives_a_new_file_to_others(brick: str, tmp_path: Path) 
         with pytest.raises(PermissionError):
             await vol.graph.top.mknod(call, PLACE, stat.S_IFREG | 0o600, 0, 0)
         assert await vol.listdir("/") == []
+
+
+@pytest.mark.parametrize(("disks", "passing_on"), [("ab", "a"), ("ab", "b"), ("abc", "bc"), ("abc", "a")])
+async def test_all_get_the_file_if_only_some_pass_on_a_group(disks: str, passing_on: str, tmp_path: Path) -> None:
+    for name in disks:
+        (tmp_path / name).mkdir()
+        (tmp_path / name).chmod(0o2775 if name in passing_on else 0o775)
+    copies = [Posix(name, directory=str(tmp_path / name)) for name in disks]
+    async with volgraph.open(Afr("mirror", copies, self_heal_daemon=False)) as vol:
+        await vol.write_bytes("/f", b"data")
+    assert [(tmp_path / name / "f").read_bytes() for name in disks] == [b"data"] * len(disks)
+
+
+async def test_a_pool_knows_size_and_time_of_a_whole_file_while_its_disk_is_away(tmp_path: Path) -> None:
+    def pool() -> Unify:
+        first, second, names = (Posix(name, directory=str(tmp_path / name)) for name in "abn")
+        return Unify("pool", [first, second], namespace=names)
+
+    async def listed(vol: volgraph.Volume) -> dict[str, tuple[int, int]]:
+        found = {name: await vol.stat(f"/{name}") for name in await vol.listdir("/")}
+        return {name: (each.st_size, each.st_mtime_ns) for name, each in found.items()}
+
+    for name in "abn":
+        (tmp_path / name).mkdir()
+    async with volgraph.open(pool()) as vol:
+        for number in range(4):
+            await vol.write_bytes(f"/{number}", b"x" * 1000)
+        before = await listed(vol)
+    assert list((tmp_path / "b").glob("[0-9]"))
+    (tmp_path / "b").rename(tmp_path / "away")
+    async with volgraph.open(pool()) as vol:
+        assert await listed(vol) == before

@@ -67,7 +67,11 @@ async def label_of(members: Members, gfid: Gfid) -> Label | None:
 async def label_written(members: Members, fd: Fd, holder: Translator) -> None:
     """After the flush of a file that was written."""
     with suppress(OSError):
-        iatt = (await holder.fstat(members.brief, fd)).iatt
-        members.filled[holder] += iatt.size
-        members.last_size = iatt.size
-        await write_label(members, fd.gfid, holder, iatt)
+        await label_filled(members, fd.gfid, holder, (await holder.fstat(members.brief, fd)).iatt)
+
+
+async def label_filled(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> None:
+    """A file has got its contents. They count against the room of its disk."""
+    members.filled[holder] += iatt.size
+    members.last_size = iatt.size
+    await write_label(members, gfid, holder, iatt)

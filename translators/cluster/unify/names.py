@@ -21,7 +21,7 @@ from contextlib import suppress
 from typing import TypeAlias
 
 from volgraph.graph import NULL_GFID, Call, Fd, Gfid, Loc, Made, Removed, Translator, fail, fan_out
-from volgraph.graph.whole_files import WholeFile
+from volgraph.graph.whole_files import CONTENTS_KEY, WholeFile
 
 from ..one_reply import first_error
 from .debts import owe_for
@@ -30,7 +30,7 @@ from .finishing import finish
 from .holders import entry_at, holders_at, lost, object_at, object_or_none, owe_file
 from .intents import Intent, declare, withdraw
 from .known_disks import read_draining
-from .labels import Label, write_label
+from .labels import Label, label_filled, write_label
 from .lost_namespace import is_empty
 from .members import Members
 from .missed import question_of, with_stood
@@ -139,7 +139,9 @@ async def _make_file(members: Members, scheduler: Scheduler, call: Call, loc: Lo
             else:
                 await finish(members, gfid, intent)
         raise
-    if child is not children[0]:
+    if call.asked(CONTENTS_KEY) is not None:  # no flush follows
+        await label_filled(members, gfid, child, made.iatt)
+    elif child is not children[0]:
         await write_label(members, gfid, child, made.iatt)
     await withdraw(members, gfid)
     scheduler.placed(child)

@@ -24,11 +24,13 @@ from volgraph.graph import (
     Iatt,
     Loc,
     Made,
+    Outcome,
     Renamed,
     ReplyFuture,
     Translator,
     Xdata,
     is_outcome_unknown,
+    outcome_unknown,
 )
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.missed import (
@@ -43,6 +45,7 @@ from volgraph.graph.missed import (
     ours,
     unpack,
 )
+from volgraph.graph.whole_files import CONTENTS_KEY
 
 from ..changelog import NOBODY, Kind
 from ..copies import NO_GENERATION
@@ -114,6 +117,24 @@ class NameChange(Change[R]):
             loc, flags, *others = self.args
             self.args = loc, flags | os.O_EXCL, *others
         return (yield from super().done_behind(outcomes, behind))
+
+    def _judge(self, outcomes: Outcomes) -> Phases[None]:
+        if self.fop is Translator.mknod and self.call.asked(CONTENTS_KEY) is not None:
+            yield from self._whole_everywhere_or_nowhere(outcomes)
+        yield from super()._judge(outcomes)
+
+    def _whole_everywhere_or_nowhere(self, outcomes: Outcomes) -> Phases[None]:
+        """A healthy disk may be unable to make a file with its contents, as its folder passes on a group. Then the file
+        is taken back on the others, and the caller makes it in the usual way. Else it would have too few copies."""
+        refusal = next((each.error for each in outcomes.values() if each.errno == errno.EOPNOTSUPP), None)
+        made = [child for child, outcome in outcomes.items() if outcome.ok]
+        if refusal is None or not made:
+            return
+        call, place = self.transaction.call, Loc(parent=self.touched[0].parent, name=self.touched[0].name)
+        undo = self.transaction.phase("op", made, lambda to, nodes: to.wind(nodes, Translator.unlink, call, place))
+        for child, undone in (yield undo).items():
+            error = refusal if undone.error is None else outcome_unknown(undone.error)
+            outcomes[child] = Outcome(undone.child, error=error)
 
     @property
     def reply(self) -> R:
