@@ -229,3 +229,41 @@ def test_one_that_may_be_newer_is_left_to_a_person(disk: DamagedDisk, a: Path, b
         [item] = vol.heal(verify=True).failed
         assert "not read on b" in item.reason
     assert [(copy / "f").read_bytes() for copy in (a, b)] == [b"data", b"newer data"]
+
+
+@pytest.mark.parametrize("disk", [errno.EUCLEAN], ids=errno.errorcode.get, indirect=True)
+@pytest.mark.parametrize("heals", [False, True], ids=["no heal", "a heal meanwhile"])
+def test_no_older_copy_stands_in_for_a_damaged_newer_one(disk: DamagedDisk, a: Path, b: Path, heals: bool) -> None:
+    with opened(disk, a, b) as vol:
+        vol.write_bytes("/f", b"old")
+    away = a.rename(a.with_name("away"))
+    with opened(disk, a, b) as vol:
+        vol.write_bytes("/f", b"newest")
+    away.rename(a)
+    disk.damage(b / "f")
+    with opened(disk, a, b) as vol:
+        if heals:
+            vol.heal()
+        with pytest.raises(OSError, match="its newest version is damaged on b") as refusal:
+            vol.read_bytes("/f")
+        assert refusal.value.errno == errno.EUCLEAN
+    disk.fsck()
+    with opened(disk, a, b) as vol:
+        assert vol.heal().clean
+        assert vol.listdir("/") == ["f"]
+    assert [(copy / "f").read_bytes() for copy in (a, b)] == [b"newest"] * 2
+
+
+@pytest.mark.parametrize("disk", [errno.EUCLEAN], ids=errno.errorcode.get, indirect=True)
+def test_an_edit_on_the_disk_outlasts_the_damage(disk: DamagedDisk, a: Path, b: Path) -> None:
+    with opened(disk, a, b) as vol:
+        vol.write_bytes("/f", b"old")
+    (b / "f").write_bytes(b"a person's work")
+    os.utime(b / "f", (2e9, 2e9))
+    disk.damage(b / "f")
+    with opened(disk, a, b) as vol:
+        vol.heal(verify=True)
+    disk.fsck()
+    with opened(disk, a, b) as vol:
+        vol.heal(verify=True)
+        assert {vol.read_bytes(f"/{name}") for name in vol.listdir("/")} == {b"old", b"a person's work"}

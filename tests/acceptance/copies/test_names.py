@@ -372,3 +372,14 @@ def test_what_somebody_put_at_a_name_of_the_volume_outlives_what_stood_there(a: 
         "moved away": {"x": b"by hand", "w": b"old", "y": b"old too"},
     }
     assert healed(a, b) == {"z": b"new"} | left[goes]
+
+
+def test_a_file_that_was_moved_to_a_name_where_the_other_copy_made_one_is_a_conflict(a: Path, b: Path) -> None:
+    synced(a, b, f=b"old")
+    with away(b), mirror(a, b) as vol:
+        vol.rename("/f", "/g")
+    with away(a), mirror(a, b) as vol:
+        vol.write_bytes("/g", b"new")
+    with mirror(a, b) as vol:
+        assert conflicts(vol.heal()) == ["/g"]
+    assert sorted(healed(a, b, resolve="source=a").values()) == [b"new", b"old"]

@@ -32,6 +32,7 @@ reads: how a read finds a good copy
     along_a_way          a whole path, with one question to each copy
     lookup, votes        the object at a name, and which copies decide if they differ
     usual_answer         the same where nothing is to be judged
+    damaged_copies       no older copy is read in the place of a damaged one
     sure_look            a name, while no client can change it
     without_gfid         gives a gfid to an object that a lookup finds without one
     listing              the directory of one child

@@ -5,7 +5,9 @@ fsck. Nobody knows what that leaves: the object as it was, an older state, a par
 is neither a version nor a deletion:
 
 - No other copy changes because of it, and nothing is taken away at its name.
-- The others blame it, for the object and for the name. So the heal after the repair looks at both, and copies them.
+- The others blame it, for the object and for the name. So the heal after the repair looks at both, and copies them. If
+  it holds something else by then than the others did, that is kept beside. A copy that may be the newest one is blamed
+  only for the name (see `reads.damaged_copies`).
 - It keeps no other object from being healed. What is left of the disk may serve alone (see `missing_by_damage`).
 """
 
@@ -13,10 +15,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from volgraph.graph.missed import LACKED, Missed, copy_tag
+from volgraph.graph.missed import LACKED, Missed, Stood, copy_tag
 
 from ..changelog import Kind
 from ..on_record import forget
+from ..reads.damaged_copies import may_be_newer
 from ..reads.listing import inside
 from ..verdict import contents_of
 from .healing import Healing
@@ -25,16 +28,20 @@ from .healing import Healing
 async def note_damage(healing: Healing) -> None:
     """Have the good copies blame the damaged ones for all that the object holds, if they do not yet. What is in a
     damaged directory cannot be copied there either."""
+    afr = healing.afr
+    newer = await may_be_newer(afr, healing.gfid, healing.damaged - healing.found.keys(), healing.found)
     for witness, copy in sorted(healing.found.items()):
-        values = dict[str, bytes]()
-        for child in sorted(healing.damaged - {witness}):
+        values, missed = dict[str, bytes](), list[Missed]()
+        for child in sorted(healing.damaged - {witness, *newer}):
             cannot_list = child in healing.run.unreadable.get(healing.gfid, ())  # its attributes are well
             all_kinds = (Kind.ENTRY,) if cannot_list else contents_of(copy.iatt)
             kinds = [kind for kind in all_kinds if not copy.record.pending[child][kind]]
-            values |= healing.afr.copies.keys.owed([child], kinds) if kinds else {}
+            values |= afr.copies.keys.owed([child], kinds) if kinds else {}
+            if Kind.DATA in kinds:
+                missed.append(Missed(b"", copy_tag(afr.copies.keys.pending[child]), Stood.of(copy.iatt)))
         if values:
-            await healing.add(witness, healing.loc, values)
-            healing.afr.copies.ask_again(healing.gfid)
+            await healing.add(witness, healing.loc, values, missed)
+            afr.copies.ask_again(healing.gfid)
         if copy.iatt.is_dir and witness not in healing.damaged:
             for iatt in await inside(healing.child(witness), healing.call, healing.gfid):
                 known = healing.run.out_of_reach.setdefault(iatt.gfid, set())

@@ -130,7 +130,8 @@ class Judge:
            filled and has another object there: the record may be about a time before its disk was restored.
         5. The volume has changed this name, and a good copy has the object at another one: yes. The copy gets it at its
            right place. That need not be the object on record: the copy may have come back, got a new file here, and
-           missed that this one was moved, too.
+           missed that this one was moved, too. But then a copy that has also missed a change of this name proves
+           nothing: the object may have been moved here while that copy was away.
         6. Otherwise: yes, if it is still exactly what is on record.
         """
         if name.startswith(ASIDE):
@@ -146,7 +147,10 @@ class Judge:
         stood = self._stood.get((child, iatt.gfid), stood)
         if stood.gfid != iatt.gfid and child in self.healing.afr.copies.unfilled:
             return await self._is_stale_without_record(name, child, iatt)
-        if stood != LACKED and await self.healing.any_has(self.sources - {child}, iatt.gfid):
+        others = self.sources - {child}
+        if stood.gfid != iatt.gfid:
+            others = frozenset(other for other in others if not self.outdated(name, other))
+        if stood != LACKED and await self.healing.any_has(others, iatt.gfid):
             return True
         return await self._is_still(child, iatt, stood)
 

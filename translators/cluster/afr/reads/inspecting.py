@@ -15,6 +15,7 @@ from ..changelog import Keys, Record
 from ..copies import Inspection
 from ..replica_set import ReplicaSet
 from ..verdict import Copy, combined_error, conflict, stand_ins
+from .damaged_copies import refuse_older
 
 ABSENT = (errno.ENOENT, errno.ESTALE)
 """The errors of a child that has no such object."""
@@ -139,6 +140,8 @@ async def inspect(afr: ReplicaSet, call: Call, gfid: Gfid) -> Inspection:
         if not copies:
             error = combined_error(list(outcomes.values()))
             raise fail(errno.ESTALE, gfid) if error.errno == errno.ENOENT else error
+        if len(copies) < len(outcomes):
+            await refuse_older(afr, gfid, outcomes, copies)
         inspection = inspection_of(afr, gfid, generation, moment, copies)
         if afr.copies.inodes[gfid].learn(inspection):
             break

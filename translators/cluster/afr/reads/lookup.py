@@ -18,6 +18,7 @@ from ..copies import Inspection
 from ..own_keys import without_own
 from ..replica_set import ReplicaSet
 from ..verdict import combined_error, conflict, readable
+from .damaged_copies import refuse_older
 from .inspecting import copies_of, inspect, inspection_of, look, refuse_without_bytes, require_quorum
 from .listing import GLUSTERFS_OWN
 from .reading import good_copies
@@ -97,6 +98,7 @@ async def lookup(
     if loc.named and loc.gfid not in (NULL_GFID, gfid):
         raise fail(errno.ESTALE, loc.name)
     same_object = {child: copy for child, copy in copies.items() if copy.iatt.gfid == gfid}
+    await refuse_older(afr, gfid, outcomes, same_object)
     inspection = inspection_of(afr, gfid, told.generation, told.moment, same_object)
     afr.copies.inodes[gfid].learn(inspection)
     if loc.named and inspection.looks_edited and not settled and await afr.healer.examine(gfid):

@@ -1,0 +1,33 @@
+"""A copy that its disk finds damaged cannot tell whom it blames. Its brick's index still tells whether it does."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Collection, Mapping
+
+from volgraph.graph import Gfid, LookedUp, Outcome
+from volgraph.graph.errors import DAMAGED
+from volgraph.translators.storage.heal_index import XATTROP_KEY
+
+from ..replica_set import ReplicaSet
+from ..verdict import Copy
+
+
+async def may_be_newer(afr: ReplicaSet, gfid: Gfid, damaged: Collection[int], others: Mapping[int, Copy]) -> list[int]:
+    """Those of the damaged copies that may have changes which all `others` lack. None has if each change was seen by a
+    majority, and the others are one; nor has a copy that they blame."""
+    quorum = afr.copies.quorum
+    if quorum.overlaps and quorum.met(others):
+        return []
+    unblamed = [child for child in damaged if not any(any(copy.record.pending[child]) for copy in others.values())]
+    return [child for child in sorted(unblamed) if gfid in (await afr.healer.marked([XATTROP_KEY], [child]) or ())]
+
+
+async def refuse_older(
+    afr: ReplicaSet, gfid: Gfid, outcomes: Mapping[int, Outcome[LookedUp]], copies: Mapping[int, Copy]
+) -> None:
+    """EUCLEAN: the `copies` that can be read may be old, as the newest one is damaged."""
+    damaged = [child for child, outcome in outcomes.items() if outcome.errno in DAMAGED]
+    if damaged and (newer := await may_be_newer(afr, gfid, damaged, copies)):
+        names = " and ".join(map(afr.copies.name_of, newer))
+        raise OSError(errno.EUCLEAN, f"its newest version is damaged on {names}: repair that disk (fsck)")
