@@ -5,11 +5,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import anyio
 import pytest
 
 import volgraph
 from volgraph.command import main
-from volgraph.translators import Posix, Unify
+from volgraph.healing import look_over
+from volgraph.translators import Afr, Posix, Unify
 
 
 def joined(folder: Path) -> Unify:
@@ -186,7 +188,7 @@ def test_status_tells_of_lost_files_until_their_names_are_removed(folder: Path) 
         subprocess.run(command, cwd=folder, capture_output=True, check=False)
 
     heal("--accept", "b")
-    assert "files of a disk that was given up may be lost" in status(folder)
+    assert "files may be lost" in status(folder)
     with volgraph.open_sync(joined(folder)) as volume:
         for name in lost:
             volume.unlink(f"/{name}")
@@ -232,3 +234,86 @@ def test_no_name_is_removed_while_the_spec_leaves_out_a_disk_that_has_files(
     assert "b is missing in the spec (put it back, or type heal --forget b if it is lost" in capsys.readouterr().err
     with volgraph.open_sync(joined(folder)) as volume:
         assert len(volume.listdir("/")) == 10
+
+
+def test_status_tells_of_a_file_that_a_heal_has_found_lost(folder: Path) -> None:
+    (folder / "b" / on_b(folder)[0]).unlink()
+    assert "lost" in volgraph_on(folder, SPEC, "heal", "some.vol").stdout
+    assert "files may be lost" in status(folder)
+
+
+def test_a_refused_drain_says_why_and_leaves_the_disk_in_use(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    spec = folder / "all.vol"
+    spec.write_text(SPEC)
+    assert main(["drain", str(spec), "a"]) == 0
+    assert main(["drain", str(spec), "b"]) == 1
+    assert "cannot leave b, as no other child takes files: add one to the spec first" in capsys.readouterr().err
+    with volgraph.open_sync(spec) as volume:
+        volume.write_bytes("/new", b"new")
+    assert "new" in on_b(folder)
+
+
+def test_a_conflict_in_a_mirror_below_is_no_stray(tmp_path: Path) -> None:
+    def home() -> Unify:
+        red, blue, names = (Posix(name, directory=str(tmp_path / name)) for name in ("red", "blue", "names"))
+        return Unify("home", [Afr("twice", [red, blue], self_heal_daemon=False)], namespace=names)
+
+    for name in ("red", "blue", "names"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "red" / "photo").write_bytes(b"red")
+    (tmp_path / "blue" / "photo").write_bytes(b"blue")
+
+    async def found_by_heals() -> list[str]:
+        async with volgraph.open(home()) as volume:
+            await look_over(volume.graph, adopt=True)
+            assert (await volume.heal()).split_brain
+            return [each.kind for each in await look_over(volume.graph)]
+
+    assert anyio.run(found_by_heals) == []
+
+
+@pytest.mark.parametrize("then", [("--accept", "a1"), ("--verify",), ("--lost", "--discard")], ids=" ".join)
+def test_a_pool_gets_back_from_its_mirror_what_it_has_lost(then: tuple[str, ...], tmp_path: Path) -> None:
+    spec = tmp_path / "two.vol"
+    disks = [side + part for side in "ab" for part in "12n"]
+    for disk in disks:
+        (tmp_path / disk).mkdir()
+    volumes = {disk: f"type storage/posix\noption directory {disk}" for disk in disks}
+    for side in "ab":
+        volumes[side] = f"type cluster/unify\noption namespace {side}n\noption scheduler rr\nsubvolumes {side}1 {side}2"
+    volumes["mirror"] = "type cluster/afr\nsubvolumes a b"
+    spec.write_text("".join(f"volume {name}\n{text}\nend-volume\n" for name, text in volumes.items()))
+    files = {str(number): b"%d" % number for number in range(6)}
+    with volgraph.open_sync(spec) as volume:
+        volume.mkdir("/d")
+        for name, data in files.items():
+            volume.write_bytes(f"/d/{name}", data)
+    on_a1 = list((tmp_path / "a1" / "d").iterdir())
+    assert on_a1
+    if "--accept" in then:
+        (tmp_path / "a1").rename(tmp_path / "dead")
+        (tmp_path / "a1").mkdir()
+    else:
+        for path in on_a1:
+            path.unlink()
+    assert main(["heal", *then, str(spec)]) == 0
+    assert {path.name: path.read_bytes() for path in tmp_path.glob("a[12]/d/*")} == files
+    with volgraph.open_sync(spec) as volume:
+        assert volume.health().sentence == "healthy"
+
+
+def test_set_id_bits_that_a_write_has_taken_from_a_file_stay_away(folder: Path) -> None:
+    name = on_b(folder)[0]
+    with volgraph.open_sync(joined(folder)) as volume:
+        volume.chmod(f"/{name}", 0o4777)
+    (folder / "b" / name).chmod(0o777)
+    (folder / "b").rename(folder / "away")
+    with volgraph.open_sync(joined(folder)) as volume:
+        volume.rename(f"/{name}", "/new")
+        with pytest.raises(OSError) as refusal:
+            volume.chmod("/new", 0o4755)
+        assert refusal.value.errno == errno.ENOTCONN
+    (folder / "away").rename(folder / "b")
+    with volgraph.open_sync(joined(folder)) as volume:
+        volume.heal()
+        assert volume.stat("/new").st_mode & 0o7777 == (folder / "b" / "new").stat().st_mode & 0o7777 == 0o777

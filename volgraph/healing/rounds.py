@@ -19,6 +19,7 @@ from ..errors import StrPath
 from ..paths import Paths, as_bytes, components
 from ..volume_attributes import VolumeAttributes
 from .copies import objects_below
+from .mirrored_pools import make_way_for_copies
 from .reports import explained, mirrors_up, with_paths, without_waiting_for_decisions
 
 if TYPE_CHECKING:
@@ -49,8 +50,11 @@ async def heal(
     rounds = Rounds(volume.graph, await _goals(volume, path), decided, progress, rate)
     if decided and not verify:
         await rounds.list_conflicts()
+    lacking = await make_way_for_copies(volume.graph, verify) if None in rounds.names else []
     with rounds.hearing_others():
-        report = await rounds.run(verify)
+        report = await rounds.run(verify or bool(lacking))
+    for pool in lacking if report.clean else ():
+        await pool.look_over()
     await _let_unify_heal(volume)
     if report.clean and volume.graph.top.state is State.DOWN:  # nothing was healed, as no mirror is up
         await volume.stat("/")

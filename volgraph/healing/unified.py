@@ -11,6 +11,8 @@ from volgraph.graph import Graph, State, children_first
 from ..attaching import owner_of
 from ..errors import StrPath
 from ..paths import as_bytes, components
+from .mirrored_pools import make_way_for_copies
+from .reports import mirrors_up
 
 if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import HealItem
@@ -53,6 +55,9 @@ async def look_over(
     names = [child.name for unify in unifies for child in unify.children]
     if keep and keep not in names:
         raise OSError(errno.EINVAL, f"no cluster/unify has a child '{keep}': write one of {', '.join(sorted(names))}")
+    if discard and await make_way_for_copies(graph, look=True):
+        for afr in mirrors_up(graph):
+            await afr.heal(full=True)
     below = b"/" + b"/".join(components(as_bytes(path)))
     return [
         finding

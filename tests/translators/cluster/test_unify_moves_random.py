@@ -13,7 +13,7 @@ from tests.translators.cluster.test_unify_races import clients
 from tests.translators.cluster.unify_bench import Bench, Disks, breaches, unified
 from volgraph.graph import Fd, Loc
 from volgraph.testing.time.loop import run
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.time.seams import SimClock, simulated
 
 STEPS = 60
 FOLDERS = ("", "x/", "y/")
@@ -91,10 +91,20 @@ ACTS: list[Callable[[Program, str, str], Awaitable[None]]] = [
 ]
 
 
+class Ticking(SimClock):
+    """Each change has a time of its own, as on a disk. A drain sees by that whether a file was renamed past it."""
+
+    ticks = 0
+
+    def time_ns(self) -> int:
+        self.ticks += 1
+        return super().time_ns() + self.ticks
+
+
 async def play(seed: int) -> int:
     """Returns how many files have moved."""
     disks, moved = Disks.blank(3), 0
-    async with clients(2, seed, disks, simulated(seed)) as (user, mover):
+    async with clients(2, seed, disks, attrs.evolve(simulated(seed), clock=Ticking())) as (user, mover):
         program, over = Program(user, Random(seed)), anyio.Event()
 
         async def work() -> None:

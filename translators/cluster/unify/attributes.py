@@ -11,7 +11,7 @@ from .debts import NO_NAME
 from .holders import Found, asks_for_truth, found_at, iatt_for, owe_file, place_of
 from .members import Members, for_one_node
 from .using import at_fd, at_loc
-from .verdict import ABSENT, merged, merged_or_none
+from .verdict import ABSENT, SET_ID, merged, merged_or_none
 
 
 async def stat(members: Members, call: Call, loc: Loc) -> Attributes:
@@ -51,7 +51,8 @@ async def _with_entry(members: Members, call: Call, gfid: Gfid, at_holder: Await
 async def setattr(members: Members, call: Call, loc: Loc, new: NewAttributes) -> Changed:
     if members.known_place(loc.gfid) is None:
         found = await found_at(members, call, loc)
-        if found.is_away and new == _mode_and_owner(new) and not asks_for_truth(call):
+        can_wait = new == _mode_and_owner(new) and not (new.mode or 0) & SET_ID
+        if found.is_away and can_wait and not asks_for_truth(call):
             return await _set_for_later(members, call, found, new)
     place, gfid = await place_of(members, call, loc)
     set_one = _set_directory if place is members.namespace else _set_file

@@ -7,8 +7,9 @@ it is run again.
 from __future__ import annotations
 
 import errno
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import suppress
+import os
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing, suppress
 
 import anyio
 import attrs
@@ -31,7 +32,7 @@ from . import directory_heal
 from .copies_kept import copies_kept
 from .copying import STAGING, clear_staging
 from .holders import entry_at
-from .known_disks import note_too_few_copies, set_draining
+from .known_disks import note_too_few_copies, read_draining, set_draining
 from .labels import Label
 from .looking import look_at_disks
 from .looking_over import LookingOver
@@ -92,21 +93,44 @@ Report = Callable[[Moved], object]
 
 
 async def drain(members: Members, scheduler: Scheduler, name: str, report: Report) -> Moved:
-    """Move all files of a child to the others. From now on it gets no new ones."""
+    """Move all files of a child to the others. From now on it gets no new ones, unless the drain is refused at once."""
     child = child_named(members, name)
 
     async def targets(file: File) -> Sequence[Translator]:
-        return await scheduler.order(file.loc, besides=(child,))
+        try:
+            return await scheduler.order(file.loc, besides=(child,))
+        except OSError as error:
+            raise _nowhere_to_go(members, child, file) if error.errno == errno.ENOTCONN else error from None
 
     async with only_mover(members):
         await _begin(members, child)
+        await read_draining(members)
+        was_draining = name in members.draining
         await set_draining(members, name, True)
         moving = Moving(members, child, targets, scheduler.placed, report, goes_through=True)
-        await moving.run()
+        try:
+            await moving.run()
+        except OSError:
+            if not (was_draining or moving.moved.files):  # else new files might have no disk to go to
+                with suppress(OSError):
+                    await set_draining(members, name, False)
+            raise
         await clear_staging(members)
         if not moving.moved.left:
             await set_draining(members, name, True, emptied=True)
     return moving.moved
+
+
+def _nowhere_to_go(members: Members, child: Translator, file: File) -> OSError:
+    """Why the scheduler has no other child for a file, and what helps."""
+    if members.children_away:
+        why = f"{', '.join(map(members.why_away, members.children_away))}: bring it back first"
+    elif any(other is not child and other.name not in members.draining for other in members.children):
+        why = "the options of the spec allow no other child for it: name one there first"
+    else:
+        why = "no other child takes files: add one to the spec first"
+    code = errno.ENOTCONN if members.children_away else errno.EINVAL
+    return OSError(code, f"{os.fsdecode(file.path)} cannot leave {child.name}, as {why}")
 
 
 async def balance(
@@ -242,12 +266,13 @@ class Moving:
     async def _measure(self) -> list[Left]:
         """Count what is to be moved. Returns what a heal has to look at first."""
         odd, self.moved.total, self.moved.total_bytes = list[Left](), self.moved.files, self.moved.bytes
-        async for file in self._files():
-            if isinstance(file, Left):
-                odd.append(file)
-            elif await self.targets(file):
-                self.moved.total += 1
-                self.moved.total_bytes += file.size // file.links
+        async with aclosing(self._files()) as files:
+            async for file in files:
+                if isinstance(file, Left):
+                    odd.append(file)
+                elif await self.targets(file):
+                    self.moved.total += 1
+                    self.moved.total_bytes += file.size // file.links
         self.report(self.moved)
         return odd
 
@@ -255,9 +280,9 @@ class Moving:
         """Ends early if the lock of the child is lost on the way."""
         self._linked.clear()
         room = anyio.Semaphore(self.at_once)
-        async with anyio.create_task_group() as group:
+        async with anyio.create_task_group() as group, aclosing(self._files()) as files:
             try:
-                async for file in self._files():
+                async for file in files:
                     if self._ended or not mover.holds:
                         break
                     if isinstance(file, File) and (names := self._all_names(file)):
@@ -332,7 +357,7 @@ class Moving:
         self.moved.bytes += count
         self.report(self.moved)
 
-    async def _files(self) -> AsyncIterator[File | Left]:
+    async def _files(self) -> AsyncGenerator[File | Left, None]:
         """What the child has. `Left`: something that the namespace knows otherwise."""
         members, call, todo = self.members, self.members.own_call(), [(ROOT_GFID, b"/")]
         self._listed.clear()

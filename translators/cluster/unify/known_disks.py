@@ -157,7 +157,7 @@ async def accept(members: Members, name: str) -> None:
             raise fail(errno.EINVAL, f"{name} has the same disk as another child: correct its directory in the spec")
         if found[name] not in [disk.id for disk in known or () if disk.id]:
             if any(disk.name == name and disk.id for disk in known or ()):
-                await _set_lost(members)
+                await note_lost(members)
             id = await _give_id(members, name)
             await _write(members, [*(disk for disk in known or () if disk.name != name), Disk(id, name)])
     members.generation += 1
@@ -191,7 +191,7 @@ async def forget(members: Members, name: str) -> None:
     async with _locked(members):
         known = await _list(members) or ()
         if Disk(members.disks.get(name, ""), name, draining=True, emptied=True) not in known:
-            await _set_lost(members)
+            await note_lost(members)
         await _write(members, [disk for disk in known if disk.name != name])
     members.generation += 1
 
@@ -209,8 +209,11 @@ async def _list(members: Members) -> list[Disk] | None:
     return decoded(found.get(members.disks_key))
 
 
-async def _set_lost(members: Members) -> None:
-    await members.namespace.setxattr(members.own_call(), ROOT_LOC, {members.lost_key: b"1"})
+async def note_lost(members: Members) -> None:
+    """Every later program tells that files may be lost, until a heal finds all."""
+    if not members.may_have_lost:
+        await members.namespace.setxattr(members.own_call(), ROOT_LOC, {members.lost_key: b"1"})
+        members.may_have_lost = True
 
 
 async def nothing_is_lost(members: Members) -> None:

@@ -24,7 +24,7 @@ from .adopting import adopt_directory, adopt_file
 from .copying import STAGING, clear_staging
 from .hidden import is_hidden
 from .holders import find
-from .known_disks import note_too_few_copies, nothing_is_lost
+from .known_disks import note_lost, note_too_few_copies, nothing_is_lost
 from .labels import Label, label_of, write_label
 from .locking import locked
 from .looking import look_at_disks
@@ -64,6 +64,9 @@ class LookingOver:
     """Remove the names of lost files, as a person has decided."""
     has_too_few: Callable[[Translator, Loc], Awaitable[bool]] | None = None
     """Has a file of this name fewer copies on this child than a new one would get?"""
+    is_spare: Callable[[Gfid, Loc], Awaitable[bool]] | None = None
+    """With `discard`: only the names of those lost files are removed of which this says so. The caller has yet to bring
+    them back, so the volume goes on saying that files may be lost."""
     found: list[Finding] = attrs.field(factory=list)
     _missing: dict[Gfid, tuple[Loc, bytes, Label | None]] = attrs.field(factory=dict)
     """Files that no child has under their name, with their paths."""
@@ -104,7 +107,7 @@ class LookingOver:
             self._report("few", self.below, note=f"{self._too_few:,}")
             with suppress(OSError):
                 await note_too_few_copies(members, True)
-        is_complete = self.change and self.below == b"/" and not members.children_away
+        is_complete = self.change and self.below == b"/" and not members.children_away and self.is_spare is None
         if is_complete and not any(each.kind in ("lost", "failed") for each in self.found):
             with suppress(OSError):
                 await nothing_is_lost(members)
@@ -257,6 +260,8 @@ class LookingOver:
                 loc, at = Loc(parent=directory, name=name), path.rstrip(b"/") + b"/" + name
                 if loc == STAGING or (known is None and is_of_disk(loc)):
                     continue
+                if known is not None and entry.iatt is None and await self._is_listed_blindly(child, loc, known[0]):
+                    continue
                 if gfid and await is_at(self.members, self.members.namespace, gfid, Loc(gfid)):
                     if entry.kind != DIRECTORY:
                         self._elsewhere.setdefault(gfid, []).append((child, loc, at))
@@ -273,6 +278,14 @@ class LookingOver:
                     self._report("stray", at, (child,), "another object has this name" if known is not None else "")
         return adopted
 
+    async def _is_listed_blindly(self, child: Translator, loc: Loc, known: Iatt) -> bool:
+        """A mirror lists a file without attributes while its copies differ. It is the file of the namespace all the
+        same; and if the copies have different objects there, the heal of the mirror tells of it."""
+        try:
+            return await is_at(self.members, child, known.gfid, loc)
+        except OSError as error:
+            return error.errno == errno.EIO
+
     # --- after the walk ----------------------------------------------------------------------------------------------
 
     async def _put_in_place(self) -> None:
@@ -285,7 +298,11 @@ class LookingOver:
                     note = "" if label is None else f"{label.size:,} bytes"
                     if self.members.left_out:
                         note = f"perhaps on {' or '.join(sorted(self.members.left_out))}, which the spec does not name"
-                    if not (self.discard and self._is_wanted(path)):
+                    if self.change or self.discard:
+                        with suppress(OSError):
+                            await note_lost(self.members)
+                    may_go = self.discard and self._is_wanted(path)
+                    if not may_go or (self.is_spare is not None and not await self.is_spare(gfid, loc)):
                         self._report("lost", path, note=note)
                         continue
                     try:

@@ -107,7 +107,7 @@ class Members:
         self.emptied: set[str] = set()
         """Those of which all files have gone."""
         self.may_have_lost = False
-        """A disk was given up, and no heal has found since that all files are there."""
+        """A disk was given up or a file was found lost, and no heal has found since that all files are there."""
         self.has_too_few_copies = False
         """Files were entered from a single disk though their pattern names a mirror, and no `balance` has moved all."""
         self.kept_out: dict[str, str] = {}

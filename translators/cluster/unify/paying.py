@@ -25,7 +25,7 @@ from .labels import MOVED_KEY, label_of
 from .locking import locked
 from .members import Members
 from .strays import free_names, put_directory
-from .verdict import ABSENT
+from .verdict import ABSENT, merged
 
 
 async def pay(members: Members) -> int:
@@ -81,8 +81,9 @@ async def _pay_for(members: Members, folder: Gfid, gfid: Gfid, debts: dict[bytes
                     await _make_directory(members, child, entry, targets)
                 if debt.at.name:
                     await _put_right(members, child, gfid, debt.at, targets)
-                if entry is not None and await _at(members, child, Loc(gfid)) is not None:
-                    await child.setattr(members.own_call(), Loc(gfid), mode_and_owner(entry))
+                if entry is not None and (held := await _at(members, child, Loc(gfid))) is not None:
+                    wanted = entry if entry.is_dir else merged(entry, held)
+                    await child.setattr(members.own_call(), Loc(gfid), mode_and_owner(wanted))
             if not members.is_away(debt.disk):
                 await members.namespace.unlink(members.own_call(), Loc(parent=folder, name=name))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar, TypeVar
@@ -255,7 +255,7 @@ class Unify(OnePlace):
             for name in sorted(self.members.left_out)
         ]
         if self.members.may_have_lost:
-            troubles.append("files of a disk that was given up may be lost (heal lists them)")
+            troubles.append("files may be lost (heal lists them)")
         if self.members.has_too_few_copies:
             troubles.append("files that a disk had before have too few copies (balance gives them more)")
         return ", ".join(filter(None, [self.state.value, *troubles]))
@@ -285,6 +285,10 @@ class Unify(OnePlace):
         too_few = self._has_too_few if self.scheduler == "switch" else None
         looking = LookingOver(self.members, adopt, below, keep, change, discard, too_few)
         return await self.tasks.start(looking.run())
+
+    async def discard_lost(self, is_spare: Callable[[Gfid, Loc], Awaitable[bool]]) -> None:
+        """Remove the names of those lost files that the caller has elsewhere. ENOTCONN: a disk is away."""
+        await self.tasks.start(LookingOver(self.members, discard=True, is_spare=is_spare).run())
 
     async def has_entered(self, gfid: Gfid) -> bool:
         """Does the namespace know this object? If only a child has it, nobody sees it."""

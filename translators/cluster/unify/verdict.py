@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import errno
+import stat
 from collections.abc import Iterable, Sequence
 
 from volgraph.graph import Gfid, Iatt, LookedUp, Outcome, Xdata, fail
@@ -19,6 +20,9 @@ NOT_OURS = ABSENT | {errno.ENODATA}
 NO_ROOM = frozenset((errno.ENOSPC, errno.EDQUOT))
 """The errnos of a full disk. Each directory is on all disks: a full one must not keep the others from getting a new
 one, and gets it later."""
+
+SET_ID = stat.S_ISUID | stat.S_ISGID
+"""A write takes these bits from a file, and only its holder sees the write. So a file has them only if both have."""
 
 PARENT_LOCKS = "glusterfs.parent-entrylk"
 
@@ -36,7 +40,8 @@ def merged(entry: Iatt, held: Iatt) -> Iatt:
         and one.st_nlink - entry.links_hidden <= other.st_nlink - held.links_hidden
     ):
         return held
-    return held.replaced(mode=entry.mode, uid=entry.uid, gid=entry.gid, nlink=max(entry.nlink, held.nlink))
+    mode = entry.mode & ~(SET_ID & ~held.mode)
+    return held.replaced(mode=mode, uid=entry.uid, gid=entry.gid, nlink=max(entry.nlink, held.nlink))
 
 
 def merged_or_none(entry: Iatt | None, held: Iatt | None) -> Iatt | None:

@@ -301,7 +301,7 @@ class Crawler:
                 try:
                     listed = await inside(self.afr.children[number], self.afr.copies.own_call(), gfid)
                 except OSError as error:
-                    if error.errno not in DAMAGED:
+                    if error.errno not in (*DAMAGED, errno.EIO):  # EIO: a unify has lost a file of this directory
                         raise
                     continue  # the heal of the directory itself tells of it
                 for iatt in listed:
