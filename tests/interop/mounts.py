@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import attrs
@@ -37,6 +37,7 @@ def mirror(name: str, children: str) -> str:
 MIRROR = bricks("ab") + mirror("mirror", "ab")
 UNIFY = bricks("abcdef") + mirror("first", "ab") + mirror("second", "cd") + mirror("names", "ef")
 UNIFY += volume("all", "cluster/unify", {"namespace": "names", "scheduler": "rr"}, "first", "second")
+STACKS = ("disks", "a disk and a server", "a unify of mirrors")
 
 
 def need_fuse() -> None:
@@ -135,6 +136,41 @@ def mounted(folder: Path, *options: str, spec: str = MIRROR) -> Iterator[Mounted
                 process.wait()
         abort(folder / "mnt")
         process.stdout.close()
+
+
+@contextmanager
+def stack_mounted(stack: str, folder: Path, *options: str) -> Iterator[Mounted]:
+    """One of `STACKS`. In each the directories a and b are the copies of one mirror."""
+    with ExitStack() as later:
+        spec = _often_checked(UNIFY if stack == "a unify of mirrors" else MIRROR)
+        if stack == "a disk and a server":
+            spec = bricks("a") + later.enter_context(served(folder, "b", _often_checked)) + mirror("mirror", "ab")
+        yield later.enter_context(mounted(folder, *options, spec=spec))
+
+
+def _often_checked(spec: str) -> str:
+    """A brick notices at once that its directory is gone."""
+    return spec.replace("{folder}/b\n", "{folder}/b\n  option health-check-interval 0.2\n")
+
+
+@contextmanager
+def coming_and_going(mount: Mounted, seconds: float = 1.0) -> Iterator[None]:
+    """The copy b is there for so many seconds, and then away for as many, again and again."""
+    over = threading.Event()
+
+    def take_away_and_bring_back() -> None:
+        while not over.wait(seconds):
+            (mount.folder / "b").rename(mount.folder / "lost")
+            time.sleep(seconds)
+            (mount.folder / "lost").rename(mount.folder / "b")
+
+    trouble = threading.Thread(target=take_away_and_bring_back)
+    trouble.start()
+    try:
+        yield
+    finally:
+        over.set()
+        trouble.join()
 
 
 def abort_when_late(directory: Path, over: threading.Event) -> None:

@@ -6,19 +6,14 @@ import importlib.util
 import os
 import subprocess
 import sys
-import threading
-import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from tests.interop.mounts import MIRROR, PATIENCE, UNIFY, Mounted, bricks, mirror, mounted, python, served, volgraph
+from tests.interop.mounts import PATIENCE, STACKS, Mounted, coming_and_going, python, stack_mounted, volgraph
 
 pytestmark = pytest.mark.interop
-
-AWAY_SECONDS = 1.0
 
 SOURCE = Path(__file__).parents[1]
 
@@ -26,17 +21,24 @@ SQLITE = """
 import os, sqlite3, sys
 os.chdir(sys.argv[1])
 for mode in ("delete", "wal"):
-    one = sqlite3.connect(f"{mode}.db", timeout=60)
-    one.execute(f"pragma journal_mode={mode}")
-    one.execute("create table t(n integer)")
-    two = sqlite3.connect(f"{mode}.db", timeout=60)
-    for number in range(40):
-        with (one, two)[number % 2] as connection:
+    connection = sqlite3.connect(f"{mode}.db", timeout=60)
+    connection.execute(f"pragma journal_mode={mode}")
+    connection.execute("create table t(n integer)")
+    connection.close()
+    child = os.fork()
+    connection = sqlite3.connect(f"{mode}.db", timeout=60)
+    for number in range(bool(child), 40, 2):
+        with connection:
             connection.execute("insert into t values(?)", (number,))
-    print(two.execute("select count(*), sum(n) from t").fetchone(), one.execute("pragma integrity_check").fetchone())
-    one.close()
-    two.close()
+    if not child:
+        connection.close()
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+    counted = connection.execute("select count(*), sum(n) from t").fetchone()
+    print(counted, connection.execute("pragma integrity_check").fetchone(), flush=True)
+    connection.close()
 """
+"""Two processes write to one database at the same time."""
 
 
 def run(*command: str | Path, where: Path) -> str:
@@ -104,45 +106,20 @@ def build(where: Path) -> None:
     assert run("ar", "t", "all.a", where=where).split() == [f"{number}.o" for number in range(1, 9)]
 
 
-def often_checked(spec: str) -> str:
-    """A brick notices at once that its directory is gone."""
-    return spec.replace("{folder}/b\n", "{folder}/b\n  option health-check-interval 0.2\n")
-
-
-@pytest.fixture(scope="module", params=["disks", "a disk and a server", "a unify of mirrors"])
+@pytest.fixture(scope="module", params=STACKS)
 def mount(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
-    """In each stack the directories a and b are the copies of one mirror."""
-    folder = tmp_path_factory.mktemp("programs")
-    with ExitStack() as stack:
-        spec = often_checked(UNIFY if request.param == "a unify of mirrors" else MIRROR)
-        if request.param == "a disk and a server":
-            server = stack.enter_context(served(folder, "b", often_checked))
-            spec = bricks("a") + server + mirror("mirror", "ab")
-        yield stack.enter_context(mounted(folder, spec=spec))
+    with stack_mounted(request.param, tmp_path_factory.mktemp("programs")) as running:
+        yield running
 
 
 @pytest.mark.parametrize("program", [git, archives, databases, editor, build], ids=lambda program: program.__name__)
 def test_a_program_does_not_notice_that_a_copy_comes_and_goes(mount: Mounted, program: Callable[[Path], None]) -> None:
     where = mount.path / program.__name__
     where.mkdir()
-    over = threading.Event()
-
-    def take_away_and_bring_back() -> None:
-        while not over.wait(AWAY_SECONDS):
-            (mount.folder / "b").rename(mount.folder / "lost")
-            time.sleep(AWAY_SECONDS)
-            (mount.folder / "lost").rename(mount.folder / "b")
-
-    trouble = threading.Thread(target=take_away_and_bring_back)
-    trouble.start()
-    try:
+    with coming_and_going(mount):
         program(where)
-    finally:
-        over.set()
-        trouble.join()
 
 
-@pytest.mark.parametrize("mount", ["disks"], indirect=True)
 @pytest.mark.parametrize("module", ["test_shutil", "test_tempfile", "test_mmap", "test_zipfile", "test_fcntl"])
 def test_pythons_own_tests_pass_in_it(mount: Mounted, module: str) -> None:
     if importlib.util.find_spec("test.test_shutil") is None:
@@ -151,7 +128,8 @@ def test_pythons_own_tests_pass_in_it(mount: Mounted, module: str) -> None:
     where.mkdir()
     command = [sys.executable, "-m", "test", module]
     environment = {**os.environ, "TMPDIR": str(where)}
-    done = subprocess.run(command, cwd=where, env=environment, capture_output=True, text=True, timeout=PATIENCE)
+    with coming_and_going(mount):
+        done = subprocess.run(command, cwd=where, env=environment, capture_output=True, text=True, timeout=PATIENCE)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
 
 

@@ -15,7 +15,9 @@ from pathlib import Path
 import pytest
 
 from tests.interop.mounts import (
+    MIRROR,
     PATIENCE,
+    UNIFY,
     Mounted,
     abort,
     failed,
@@ -23,6 +25,7 @@ from tests.interop.mounts import (
     mounted,
     need_fuse,
     open_to_all,
+    python,
     served,
     shell,
     volgraph,
@@ -67,16 +70,29 @@ def test_each_user_has_their_own_rights(mount: Mounted) -> None:
     assert shell("echo x >> $1", theirs, user=OTHER, groups=[USER]).stderr == ""
 
 
-def test_a_write_takes_set_id_bits_away(mount: Mounted) -> None:
-    modes = []
-    for above in (mount.plain, mount.path):
-        program = above / "program"
-        program.write_text("x")
-        program.chmod(0o6777)
-        assert shell("echo y >> $1", program, user=USER).stderr == ""
-        modes.append(program.stat().st_mode)
-    assert modes[1] == modes[0]
-    assert modes[0] & 0o6000 == 0
+CAPABILITY = "security.capability"
+MAY_SEND_RAW_PACKETS = bytes.fromhex("0100000200200000000000000000000000000000")
+
+
+@pytest.mark.parametrize("spec", [MIRROR, UNIFY], ids=["mirror", "unify"])
+def test_a_write_takes_set_id_bits_and_capabilities_away(spec: str, tmp_path: Path) -> None:
+    with mounted(open_to_all(tmp_path), "--allow-other", "--cache", "0", spec=spec) as mount:
+        for above in (mount.plain, mount.path):
+            program = above / "program"
+            program.write_text("x")
+            program.chmod(0o6777)
+            os.setxattr(program, CAPABILITY, MAY_SEND_RAW_PACKETS)
+            removed = f"import os; os.setuid({USER}); os.removexattr({str(program)!r}, {CAPABILITY!r})"
+            assert "Operation not permitted" in python(removed).stderr
+            assert shell("echo y >> $1", program, user=USER).stderr == ""
+            assert (program.stat().st_mode & 0o7777, os.listxattr(program), program.read_text()) == (0o777, [], "xy\n")
+
+
+@pytest.mark.parametrize("seconds", ["inf", "1e30"])
+def test_a_cache_may_last_for_ever(seconds: str, tmp_path: Path) -> None:
+    with mounted(tmp_path, "--cache", seconds) as mount:
+        (mount.path / "f").write_text("x")
+        assert os.listdir(mount.path) == ["f"]
 
 
 # --- locks -----------------------------------------------------------------------------------------------------------

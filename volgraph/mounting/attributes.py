@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import os
+from contextlib import nullcontext, suppress
 
 import attrs
 
@@ -142,11 +143,15 @@ class Attributes:
         return b""
 
     async def removexattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        """Before a write the kernel removes the capabilities of a program, in the name of the writer. It lets nobody
+        ask for that who may not. A brick that cannot do it loses them by the write itself."""
         name = _settable(kernel.name_of(body))
-        if node.opened:
-            await self.session.top.fremovexattr(caller.brief, node.opened[-1].fd, name)
-        else:
-            await self.session.top.removexattr(caller.brief, node.loc, name)
+        call = self.session.callers.of(0, 0, caller.brief.pid).brief if name == CAPABILITY else caller.brief
+        with suppress(PermissionError) if name == CAPABILITY and caller.brief.uid else nullcontext():
+            if node.opened:
+                await self.session.top.fremovexattr(call, node.opened[-1].fd, name)
+            else:
+                await self.session.top.removexattr(call, node.loc, name)
         node.touched()
         return b""
 

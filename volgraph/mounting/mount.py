@@ -5,6 +5,7 @@ The program that mounts must not use the directory itself in the thread of its e
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import socket
@@ -30,6 +31,9 @@ from .signs_of_life import sign_of_life
 from .usable_directory import usable
 
 log = logging.getLogger("volgraph.mount")
+
+FOR_EVER = 1e9
+"""So many seconds stand for any longer time of a cache: the kernel is told a number of 64 bits."""
 
 CLOSING_SECONDS = 5.0
 """How long programs may go on with the files that they have open, after the directory was taken away."""
@@ -61,8 +65,10 @@ async def mounted(
     many seconds the kernel may use names and attributes without asking again. `allow_other`: all users may use it, each
     with their own rights.
     """
+    if not cache >= 0:  # also "nan"
+        raise OSError(errno.EINVAL, f"cache={cache} is no number of seconds: write 0 or more")
     place = usable(graph, directory)
-    session = Session(graph, cache, SpecWords(source, options))
+    session = Session(graph, min(cache, FOR_EVER), SpecWords(source, options))
     file = mount(place, source, read_only=read_only, allow_other=allow_other)
     keep_from_children(file)  # the kernel would go on waiting for a child's answers after the end of this process
     _start_programs_by_fork()
