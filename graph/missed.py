@@ -282,6 +282,12 @@ def refuse_others(asked: object, gone: Gfid | None, moved: Gfid | None = None) -
         raise fail(errno.ESTALE, "another object stands there on this copy")
 
 
+def refuse_second_name(asked: object, gfid: Gfid) -> None:
+    """The same for a rename between two names of one file, which changes nothing. If the caller expects no such second
+    name, this copy has missed its removal. Then both names would stay here, while the other copies move the file."""
+    refuse_others(asked, gfid, gfid)
+
+
 # --- the value of `volgraph.missed` for getxattr and removexattr of the root ------------------------------------------
 
 PART = b"/"

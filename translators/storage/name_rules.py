@@ -10,6 +10,7 @@ from functools import lru_cache
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, fail
 from volgraph.graph.whole_files import ATTRIBUTES_KEY, WholeFile
 
+from .heal_index import AFR_PREFIX
 from .ranges import check_attributes
 
 NAME_BYTES_MAX = 255
@@ -60,6 +61,14 @@ def requested_file(call: Call) -> WholeFile | None:
         if call.uid and (file.uid, file.gid) != (None, None):
             raise fail(errno.EPERM, ATTRIBUTES_KEY)
     return file
+
+
+def is_made_by_heal(call: Call) -> bool:
+    """A heal makes a file with a mark that it is not complete.
+
+    The brick may still have a nameless file of this gfid that a program has open. Its fds then go over to the new one:
+    else they would read old bytes, and write where nobody reads."""
+    return any(key.startswith(AFR_PREFIX) for key in call.xdata or ())
 
 
 def requested_xattrs(call: Call) -> dict[str, bytes]:

@@ -383,3 +383,27 @@ def test_a_file_that_was_moved_to_a_name_where_the_other_copy_made_one_is_a_conf
     with mirror(a, b) as vol:
         assert conflicts(vol.heal()) == ["/g"]
     assert sorted(healed(a, b, resolve="source=a").values()) == [b"new", b"old"]
+
+
+@pytest.mark.parametrize("then", ["removed", "written", "replaced"])
+def test_a_new_time_that_a_copy_has_missed_is_no_edit_of_a_person(a: Path, b: Path, then: str) -> None:
+    synced(a, b, f=b"old")
+    with away(b), mirror(a, b) as vol:
+        vol.utime("/f", (1e9, 1e9))
+        if then == "removed":
+            vol.unlink("/f")
+        elif then == "written":
+            vol.write_bytes("/f", b"new")
+        else:
+            vol.write_bytes("/g", b"new")
+            vol.replace("/g", "/f")
+    assert healed(a, b) == ({} if then == "removed" else {"f": b"new"})
+
+
+def test_an_edit_of_a_person_outlasts_a_new_time_and_a_removal(a: Path, b: Path) -> None:
+    synced(a, b, f=b"old")
+    (b / "f").write_bytes(b"a person's work")
+    with away(b), mirror(a, b) as vol:
+        vol.utime("/f", (1e9, 1e9))
+        vol.unlink("/f")
+    assert healed(a, b) == {"f": b"a person's work"}

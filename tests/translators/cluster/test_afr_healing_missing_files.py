@@ -13,7 +13,7 @@ import pytest
 
 import volgraph
 from tests.translators.cluster.bench import Bench, Gate, Switch, afr_of, healed, mirror
-from volgraph.graph import ROOT_GFID, Loc, fail
+from volgraph.graph import ROOT_GFID, Loc, NewAttributes, fail
 from volgraph.graph.whole_files import CONTENTS_KEY
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.healing import unbroken
@@ -81,6 +81,22 @@ async def test_a_file_that_is_removed_after_a_killed_heal_does_not_come_back(mon
                 await bench.top.unlink(bench.call, Loc(parent=ROOT_GFID, name=name.encode()))
         await healed(bench)
         assert await bench.names() == NAMES[:1]
+
+
+@pytest.mark.parametrize("change", ["bytes", "time"])
+async def test_a_file_that_is_changed_before_its_new_copy_is_synced_is_no_edit_of_a_person(change: str) -> None:
+    async with mirror() as bench:
+        await without_last(bench)
+        gate = Gate(bench.switches[1], "fsync")
+        async with gate.holding(afr_of(bench).heal):
+            gate.closed = False
+            loc = Loc((await bench.find("f0")).gfid)
+            if change == "time":
+                await bench.top.setattr(bench.call, loc, NewAttributes(mtime_ns=1))
+            await bench.write("f0", b"other bytes")
+            gate.open()
+        await healed(bench)
+        assert await bench.names() == NAMES
 
 
 async def test_what_a_copy_missed_that_the_spec_leaves_out_stays_on_record(tmp_path: Path) -> None:

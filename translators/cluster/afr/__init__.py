@@ -33,6 +33,7 @@ reads: how a read finds a good copy
     lookup, votes        the object at a name, and which copies decide if they differ
     usual_answer         the same where nothing is to be judged
     damaged_copies       no older copy is read in the place of a damaged one
+    removed_files        open files that have lost their last name, but not on every copy
     sure_look            a name, while no client can change it
     without_gfid         gives a gfid to an object that a lookup finds without one
     listing              the directory of one child

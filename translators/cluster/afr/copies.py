@@ -40,6 +40,8 @@ class InodeState:
     """Those of them that have missed nothing."""
     incomplete: frozenset[int] = frozenset()
     """The copies that have only a part of the file."""
+    missed_removal: frozenset[int] = NOBODY
+    """The copies that have missed that this client removed or replaced a name of the object."""
     changed_at: int = 0
     """The value of `Copies.moment` when this client last learnt that a copy missed a change, or may have missed one."""
 

@@ -112,7 +112,8 @@ async def is_what_it_missed(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stoo
     at_last = (await missed_by_copies(afr, afr.copies.own_call(), iatt.gfid)).get(b"", {}).get(child)
     if at_last is not None and await afr.clocks.is_still(child, iatt, at_last):
         return True
-    return iatt.is_file and iatt.gfid == stood.gfid and await _was_made_whole(afr, child, iatt.gfid)
+    is_on_record = at_last is not None or iatt.gfid == stood.gfid
+    return iatt.is_file and is_on_record and await _was_made_whole(afr, child, iatt.gfid)
 
 
 async def _was_made_whole(afr: ReplicaSet, child: int, gfid: Gfid) -> bool:

@@ -20,13 +20,20 @@ from volgraph.graph import (
     Xdata,
     fail,
 )
-from volgraph.graph.missed import STOOD_KEY, refuse_others
+from volgraph.graph.missed import STOOD_KEY, refuse_others, refuse_second_name
 from volgraph.graph.whole_files import WholeFile
 
 from .. import acl as acls
 from .. import permission
 from ..heal_index import INDEX_OF_GFID
-from ..name_rules import check_xattrs, refuse_user_xattrs, requested_file, requested_gfid, requested_xattrs
+from ..name_rules import (
+    check_xattrs,
+    is_made_by_heal,
+    refuse_user_xattrs,
+    requested_file,
+    requested_gfid,
+    requested_xattrs,
+)
 from ..ranges import check_device
 from .contents import open_file
 from .inode import Inode
@@ -169,6 +176,8 @@ def _make(
     inode = Inode(gfid, st, xattrs=xattrs, target=target)
     _inherit_acl(inode, parent)
     node.store.add(parent, name, inode, now)
+    if gfid in node.store.unlinked and is_made_by_heal(call):
+        node._hand_over_fds(node.store.unlinked[gfid], inode)
     return _made(call, inode, parent, before)
 
 
@@ -268,6 +277,8 @@ def rename(self: MemoryNode, call: Call, old: Loc, new: Loc) -> ReadyReply[Renam
             self.store.take_away(target, new.name, now, replaced=True)
         _move(inode, source, target, old.name, new.name, now)
         self.store.renamed(gone, [(target, new.name, inode)])
+    else:
+        refuse_second_name(call.asked(STOOD_KEY), inode.gfid)
     if not call.attributes:
         return ReadyReply(Renamed(inode.iatt, xdata=xdata))
     return ReadyReply(Renamed(inode.iatt, pre_source, source.iatt, pre_target, target.iatt, xdata))

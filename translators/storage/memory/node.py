@@ -176,6 +176,13 @@ class MemoryNode(Leaf):
             slot.inode.open_fds -= 1
             self.store.free(slot.inode)
 
+    def _hand_over_fds(self, old: Inode, new: Inode) -> None:
+        for slot in (fd.slots.get(self) for fd in self._open):
+            if isinstance(slot, OpenFile) and slot.inode is old:
+                slot.inode = new
+                old.open_fds, new.open_fds = old.open_fds - 1, new.open_fds + 1
+        self.store.free(old)
+
     def _check_anonymous(self, call: Call, fd: Fd, inode: Inode, flags: int) -> None:
         """An fd that was opened here was judged then; an anonymous one is judged at each use. EACCES."""
         if self not in fd.slots:

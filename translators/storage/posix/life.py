@@ -13,7 +13,19 @@ from typing import Any, TypeAlias, TypeVar, cast
 import anyio
 import attrs
 
-from volgraph.graph import ChildDown, ChildUp, Event, Fd, ParentUp, ReadyReply, ReplyFuture, State, Translator, fail
+from volgraph.graph import (
+    ChildDown,
+    ChildUp,
+    Event,
+    Fd,
+    Gfid,
+    ParentUp,
+    ReadyReply,
+    ReplyFuture,
+    State,
+    Translator,
+    fail,
+)
 from volgraph.graph.disk import Disk
 from volgraph.graph.options import Share
 from volgraph.graph.translator import MAKE_WRITABLE
@@ -623,6 +635,12 @@ class PosixLife(PosixSettings):
     def _close_all(self, brick: Brick) -> None:
         for slot in list(self._open_slots):
             self._close(slot, brick)
+            slot.leave(self._open_file_again)
+
+    def let_go_of_nameless(self, gfid: Gfid) -> None:
+        """Close a file that has no name any more. Each of its fds opens what has this gfid when it is used next."""
+        for slot in [slot for slot in self._open_slots if slot.gfid == gfid] if gfid in self.brick.unlinked else ():
+            self._close(slot, self.brick)
             slot.leave(self._open_file_again)
 
     def _open_file_again(self, slot: Slot) -> int:

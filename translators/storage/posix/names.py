@@ -24,11 +24,11 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.lazy_attrs import define
-from volgraph.graph.missed import STOOD_KEY, refuse_others
+from volgraph.graph.missed import STOOD_KEY, refuse_others, refuse_second_name
 from volgraph.graph.whole_files import WholeFile
 
 from ..heal_index import INDEX_OF_GFID
-from ..name_rules import check_name, requested_file, requested_gfid
+from ..name_rules import check_name, is_made_by_heal, requested_file, requested_gfid
 from ..ranges import check_device
 from . import access_checks
 from .client_times import ClientTimes
@@ -127,6 +127,8 @@ class NameFops:
             return self.node.disk.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, mode, dir_fd=dir_fd)
 
         making = self._making(call, loc, self._parent(loc), mode_bits.S_IFREG, mode, umask, build)
+        if self.node.brick.unlinked and is_made_by_heal(call):
+            self.node.let_go_of_nameless(requested_gfid(call))
         if file is not None:
             making.file = file
             self.node.brick.reserve.written(call, len(file.contents))
@@ -335,6 +337,8 @@ class NameFops:
             if call.xdata:
                 xdata = self._stood(call, target, source)
             self._move(source, target, new_fd, old, new)
+        else:
+            refuse_second_name(call.asked(STOOD_KEY), source.gfid)
         if not call.attributes:
             return ReadyReply(Renamed(source.iatt, xdata=xdata))
         st = self.node.disk.stat(new.name, dir_fd=new_fd, follow_symlinks=False)

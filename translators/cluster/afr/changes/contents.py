@@ -21,6 +21,7 @@ from ..locks.application_locks import ApplicationLocks
 from ..locks.child_locks import InodeLock
 from ..locks.open_files import OpenFiles
 from ..reads.lookup import object_at
+from ..reads.removed_files import left_with_a_name
 from ..replica_set import ReplicaSet
 from .change import Change
 from .one_message import may_lock_and_mark
@@ -164,9 +165,13 @@ class ContentChanges:
         if target.gfid in self._afr.copies.parted:
             raise CopiesDiffer(f"{self._afr.name}: a person has renamed this file on one copy: run volgraph heal first")
 
+        left_out = await left_with_a_name(self._afr, target)
+
         def begin() -> OpenTransaction:
             single = not self._afr.eager_lock or isinstance(target, Loc)
-            return OpenTransaction(self._afr, Kind.DATA, [InodeLock.for_data(target)], [target], single=single)
+            transaction = OpenTransaction(self._afr, Kind.DATA, [InodeLock.for_data(target)], [target], single=single)
+            transaction.live -= left_out
+            return transaction
 
         return await self._transactions.enter(call, target, span, begin)
 

@@ -157,6 +157,8 @@ class NameChange(Change[R]):
         if self.makes_object and not self.object_is_new:
             return  # `create` found it: no name has changed
         stood = _told_by_bricks([self.outcome_on(child).reply for child in self.done_on])
+        if (gone := stood.get(GONE, {}).get("")) is not None:
+            self.transaction.afr.copies.inodes[gone.gfid].missed_removal |= self.blame
         for loc, which in zip(self.touched, (MOVED, GONE) if isinstance(done, Renamed) else (GONE,), strict=True):
             told = self._with_stand_ins(which, stood.get(which, {}))
             otherwise = NOTHING if stood or isinstance(done, Made) else UNKNOWN

@@ -44,9 +44,9 @@ class Announced(Protocol):
     ) -> None: ...
 
 
-def look_at_returned(transaction: Announced, behind: Collection[int]) -> Phases[None]:
-    """Compare the copies `behind`, which lack bytes, with what the other copies have on record of them. Those that a
-    person has edited take no further part."""
+def look_at_returned(transaction: Announced, behind: Collection[int], made_whole: Collection[int]) -> Phases[None]:
+    """Compare the copies `behind`, which lack bytes or attributes, with what the other copies have on record of them.
+    Those that a person has edited take no further part. The record does not tell of what a heal has `made_whole`."""
     target = transaction.marked[0]
     tags = {child: copy_tag(transaction.afr.copies.keys.pending[child]) for child in behind}
     asking = transaction.call.with_xdata({MISSED_KEY: page_of(target.gfid)})
@@ -74,7 +74,7 @@ def look_at_returned(transaction: Announced, behind: Collection[int]) -> Phases[
             tag in stood and not stood[tag].is_ours and child in outcomes
         ):  # ours: an earlier transaction has compared it
             holds = transaction.afr.suspects.holds
-            if outcomes[child].ok and holds(child, outcomes[child].reply.iatt, stood[tag]):
+            if outcomes[child].ok and (child in made_whole or holds(child, outcomes[child].reply.iatt, stood[tag])):
                 unchanged.append(tag)
             else:
                 transaction.live.discard(child)

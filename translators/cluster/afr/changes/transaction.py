@@ -116,8 +116,12 @@ class Transaction:
     them."""
     _lacking_bytes: frozenset[int] = attrs.field(init=False, default=frozenset())
     """The children that are blamed for bytes that they missed before this transaction."""
+    _returned: frozenset[int] = attrs.field(init=False, default=frozenset())
+    """These, and the children that are blamed for attributes: their size or mtime may be on record."""
     _incomplete: frozenset[int] = attrs.field(init=False, default=frozenset())
     """The children that say of themselves that they have only a part of the file."""
+    _made_whole: frozenset[int] = attrs.field(init=False, default=frozenset())
+    """Those of them that a heal has made with their bytes."""
     _refusing: frozenset[int] = attrs.field(init=False, default=frozenset())
     """The children that are in reach, and have refused bytes, as a full disk does. They may hold the first of several
     changes, or a part of one. They are told so together with the blame."""
@@ -180,9 +184,9 @@ class Transaction:
             yield from self.begin_in_one_message()
         if not self.announced and not (yield from self._begin_step_by_step()):
             return False
-        if self._lacking_bytes and (returned := (self._lacking_bytes & self.live) - self.stand_ins):
-            yield from look_at_returned(self, returned)
-            silent = returned & self.live - self._incomplete
+        if self._returned and (returned := (self._returned & self.live) - self.stand_ins):
+            yield from look_at_returned(self, returned, self._made_whole)
+            silent = returned & self._lacking_bytes & self.live - self._incomplete
             if silent and self.kind is Kind.DATA and self.good & self.live:
                 yield from self._have_say_incomplete(silent)
         if not self._may_go_on():
@@ -374,11 +378,14 @@ class Transaction:
             self._asked = True
         if any(record.incomplete) and child not in record.stand_ins:
             self._incomplete |= {child}
+            self._made_whole |= {child} if record.was_made_whole else NOBODY
             lacks.append((child, record.incomplete))
         for other, counters in lacks:
             if any(counters):
                 if counters[Kind.DATA] and self.kind is not Kind.ENTRY:
                     self._lacking_bytes |= {other}
+                if (counters[Kind.DATA] or counters[Kind.METADATA]) and self.kind is not Kind.ENTRY:
+                    self._returned |= {other}
                 self.good_in_all -= {other}
                 if counters[self.kind]:
                     self._unblamed -= {other}

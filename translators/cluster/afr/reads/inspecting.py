@@ -16,6 +16,7 @@ from ..copies import Inspection
 from ..replica_set import ReplicaSet
 from ..verdict import Copy, combined_error, conflict, stand_ins
 from .damaged_copies import refuse_older
+from .removed_files import left_with_a_name
 
 ABSENT = (errno.ENOENT, errno.ESTALE)
 """The errors of a child that has no such object."""
@@ -175,11 +176,12 @@ async def readable_for(afr: ReplicaSet, call: Call, target: Loc | Fd, fresh: boo
     ENOTCONN: the good copies are down. EIO: no copy is known to be good.
     """
     try:
-        return await readable_copies(afr, call, target.gfid, fresh)
+        if not await left_with_a_name(afr, target):
+            return await readable_copies(afr, call, target.gfid, fresh)
     except OSError as error:
-        state = afr.copies.inodes.known(target.gfid)
-        if isinstance(target, Loc) or error.errno not in ABSENT or state is None:
+        if isinstance(target, Loc) or error.errno not in ABSENT or afr.copies.inodes.known(target.gfid) is None:
             raise
+    state = afr.copies.inodes[target.gfid]
     if not state.readable:
         none_is_good(afr, target.gfid)
     if not state.readable & afr.copies.up:
