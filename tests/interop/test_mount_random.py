@@ -4,13 +4,14 @@ import mmap
 import os
 import random
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 import attrs
 import pytest
 
-from tests.interop.mounts import Mounted, mounted
+from tests.interop.mounts import STACKS, Mounted, stack_mounted, volgraph
+from tests.interop.real_gluster import wait_until
 
 pytestmark = pytest.mark.interop
 
@@ -19,9 +20,10 @@ NAMES = ("a", "b", "c", "d/a", "d/b", "d/e/a", "d", "d/e", "f")
 SIZE_MAX = 300_000
 
 
-@pytest.fixture(scope="module", params=["0", "1"], ids=["cache-0", "cache-1"])
+@pytest.fixture(scope="module", params=[(stack, cache) for stack in STACKS for cache in "01"], ids=", cache ".join)
 def mount(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
-    with mounted(tmp_path_factory.mktemp("random"), "--cache", request.param) as running:
+    stack, cache = request.param
+    with stack_mounted(stack, tmp_path_factory.mktemp("random"), "--cache", cache) as running:
         yield running
 
 
@@ -183,8 +185,30 @@ def shown(st: os.stat_result) -> object:
     return st.st_mode, None if stat.S_ISDIR(st.st_mode) else (st.st_nlink, st.st_size)
 
 
-@pytest.mark.parametrize("seed", [1, 2])
-def test_random_steps_give_the_same(mount: Mounted, seed: int) -> None:
+def test_random_steps_give_the_same(mount: Mounted) -> None:
+    compare(mount, 1, {})
+
+
+def test_the_same_while_a_copy_is_lost_and_healed(mount: Mounted) -> None:
+    """Files stay open meanwhile."""
+
+    def lose() -> None:
+        losses = mount.log.count("has lost b")
+        (mount.folder / "b").rename(mount.folder / "lost")
+        wait_until(lambda: mount.log.count("has lost b") > losses, "b is lost")
+
+    def heal() -> None:
+        returns = mount.log.count("has b back")
+        (mount.folder / "lost").rename(mount.folder / "b")
+        wait_until(lambda: mount.log.count("has b back") > returns, "b is back")
+        healed = volgraph("heal", mount.spec)
+        assert healed.returncode == 0, healed.stdout + healed.stderr
+
+    compare(mount, 2, {500: lose, 1200: heal, 2000: lose, 3000: heal})
+
+
+def compare(mount: Mounted, seed: int, events: Mapping[int, Callable[[], None]]) -> None:
+    """`events`: what happens before the step of each number."""
     players = []
     for above in (mount.plain, mount.path):
         root = above / str(seed)
@@ -192,6 +216,8 @@ def test_random_steps_give_the_same(mount: Mounted, seed: int) -> None:
         players.append(Player(root, random.Random(seed)))
     try:
         for number in range(STEPS):
+            if number in events:
+                events[number]()
             expected, found = (player.step() for player in players)
             assert found == expected, f"step {number}"
     finally:
