@@ -37,11 +37,14 @@ async def connect(
     For notebooks, web servers and REPLs: any task of the loop may close the volume. If none does, it is closed when the
     loop ends. A second `connect` to the same local disks shares them with the first.
     """
+    unused = None  # a graph that has waited for another one to close: its translators cannot be linked again
     while True:
-        graph = graph_in_use(source) or await linked(source, top, wait, params, types, dialect, seams)
-        volume = await Keeper.of(graph, seconds(wait), shared=seams is None).volume()
+        graph = unused or graph_in_use(source) or await linked(source, top, wait, params, types, dialect, seams)
+        keeper = Keeper.of(graph, seconds(wait), shared=seams is None)
+        volume = await keeper.volume()
         if volume is not None:
             return volume
+        unused = None if keeper.graph is graph else graph
 
 
 def connect_sync(
@@ -57,10 +60,12 @@ def connect_sync(
 
     The loop runs in a thread of its own. What is not closed is closed when the process ends.
     """
+    unused = None
     while True:
         thread, keeper = LoopThread(), None
         try:
-            graph = graph_in_use(source) or thread.wait(linked(source, top, wait, params, types, dialect, seams))
+            graph = unused or graph_in_use(source)
+            graph = graph or thread.wait(linked(source, top, wait, params, types, dialect, seams))
             keeper = Keeper.of(graph, seconds(wait), shared=seams is None, thread=thread)
             assert keeper.thread is not None
             volume = keeper.thread.wait(keeper.volume())
@@ -68,6 +73,7 @@ def connect_sync(
                 blocking = VolumeSync(volume, keeper.thread, keeper.stop_thread)
                 _volumes.add(blocking)
                 return blocking
+            unused = None if keeper.graph is graph else graph
         finally:
             if keeper is None or keeper.thread is not thread or keeper.over:
                 thread.stop()

@@ -263,6 +263,18 @@ def test_a_closed_volume_can_be_closed_again_and_says_what_to_do() -> None:
     assert not threads()
 
 
+@pytest.mark.anyio
+async def test_a_program_connects_while_the_last_volume_on_the_same_disks_closes(tmp_path: Path) -> None:
+    first = await volgraph.connect(mirror(tmp_path))
+    await first.write_bytes("/f", b"x")
+    async with anyio.create_task_group() as group:
+        group.start_soon(first.aclose)
+        await anyio.lowlevel.checkpoint()
+        second = await volgraph.connect(mirror(tmp_path))
+    assert await second.read_bytes("/f") == b"x"
+    await second.aclose()
+
+
 def test_threads_connect_at_once(tmp_path: Path) -> None:
     def use(number: int) -> None:
         with volgraph.open_sync(mirror(tmp_path)) as vol:

@@ -175,13 +175,17 @@ async def readable_for(afr: ReplicaSet, call: Call, target: Loc | Fd, fresh: boo
 
     ENOTCONN: the good copies are down. EIO: no copy is known to be good.
     """
+    gone: OSError | None = None
     try:
         if not await left_with_a_name(afr, target):
             return await readable_copies(afr, call, target.gfid, fresh)
     except OSError as error:
-        if isinstance(target, Loc) or error.errno not in ABSENT or afr.copies.inodes.known(target.gfid) is None:
+        if isinstance(target, Loc) or error.errno not in ABSENT:
             raise
-    state = afr.copies.inodes[target.gfid]
+        gone = error
+    state = afr.copies.inodes.known(target.gfid)
+    if state is None:
+        raise gone or fail(errno.ESTALE, target.gfid)
     if not state.readable:
         none_is_good(afr, target.gfid)
     if not state.readable & afr.copies.up:
