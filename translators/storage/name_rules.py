@@ -64,10 +64,10 @@ def requested_file(call: Call) -> WholeFile | None:
 
 
 def is_made_by_heal(call: Call) -> bool:
-    """A heal makes a file with a mark that it is not complete.
+    """Does a heal make this file? Only a heal brings marks of afr along.
 
-    The brick may still have a nameless file of this gfid that a program has open. Its fds then go over to the new one:
-    else they would read old bytes, and write where nobody reads."""
+    The brick may still hold a removed file of the same gfid that a program has open. It then moves these fds to the new
+    file. Otherwise the program would read old bytes, and its writes would not reach the new file."""
     return any(key.startswith(AFR_PREFIX) for key in call.xdata or ())
 
 

@@ -143,8 +143,9 @@ class Attributes:
         return b""
 
     async def removexattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        """Before a write the kernel removes the capabilities of a program, in the name of the writer. It lets nobody
-        ask for that who may not. A brick that cannot do it loses them by the write itself."""
+        """Before a write the kernel removes the file's capabilities, and names the writer as the caller. Bricks allow
+        that only to root, so the mount asks as root: the kernel has checked the rights already. If the brick refuses
+        all the same, the write itself removes them there."""
         name = _settable(kernel.name_of(body))
         call = self.session.callers.of(0, 0, caller.brief.pid).brief if name == CAPABILITY else caller.brief
         with suppress(PermissionError) if name == CAPABILITY and caller.brief.uid else nullcontext():

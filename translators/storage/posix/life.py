@@ -639,7 +639,9 @@ class PosixLife(PosixSettings):
 
     def let_go_of_nameless(self, gfid: Gfid) -> None:
         """Close a file that has no name any more. Each of its fds opens what has this gfid when it is used next."""
-        for slot in [slot for slot in self._open_slots if slot.gfid == gfid] if gfid in self.brick.unlinked else ():
+        if gfid not in self.brick.unlinked:
+            return
+        for slot in [slot for slot in self._open_slots if slot.gfid == gfid]:
             self._close(slot, self.brick)
             slot.leave(self._open_file_again)
 

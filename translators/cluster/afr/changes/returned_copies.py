@@ -46,7 +46,8 @@ class Announced(Protocol):
 
 def look_at_returned(transaction: Announced, behind: Collection[int], made_whole: Collection[int]) -> Phases[None]:
     """Compare the copies `behind`, which lack bytes or attributes, with what the other copies have on record of them.
-    Those that a person has edited take no further part. The record does not tell of what a heal has `made_whole`."""
+    Those that a person has edited take no further part. The copies `made_whole` count as unchanged: a heal has written
+    them after the record was made."""
     target = transaction.marked[0]
     tags = {child: copy_tag(transaction.afr.copies.keys.pending[child]) for child in behind}
     asking = transaction.call.with_xdata({MISSED_KEY: page_of(target.gfid)})

@@ -1,4 +1,7 @@
-"""A copy that its disk finds damaged cannot tell whom it blames. Its brick's index still tells whether it does."""
+"""afr reads no older copy in the place of a newer one that is damaged.
+
+The marks of a damaged copy cannot be read. But the heal index of its brick still tells whether it blames any copy.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,8 @@ from ..verdict import Copy
 
 
 async def may_be_newer(afr: ReplicaSet, gfid: Gfid, damaged: Collection[int], others: Mapping[int, Copy]) -> list[int]:
-    """Those of the damaged copies that may have changes which all `others` lack. None has if each change was seen by a
-    majority, and the others are one; nor has a copy that they blame."""
+    """The damaged copies that may have changes which all `others` lack. That cannot be if the others are a majority, as
+    each change has reached one of them. Nor is a copy newer that the others blame."""
     quorum = afr.copies.quorum
     if quorum.overlaps and quorum.met(others):
         return []

@@ -1,8 +1,8 @@
 """A program goes on using a file that it has removed. A copy that has missed the removal still has the file under its
 name, and is the only one that finds it by its gfid. It is left out all the same:
 
-- It is not read, as it may have missed writes that nobody can blame it for.
-- It gets no change. That would look like a person's edit there, and the file would come back.
+- afr does not read it. It may have missed writes, and the marks that say so went with the file on the other copies.
+- afr does not change it. A heal would take the change for a person's edit, and bring the file back.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from ..replica_set import ReplicaSet
 
 
 async def left_with_a_name(afr: ReplicaSet, target: Loc | Fd) -> frozenset[int]:
-    """The copies that have missed a removal, if the file has no name any more on the others, and these are enough."""
+    """The copies that still have this open file under a name, although it is removed on the others. Empty if the others
+    are no quorum. From now on these copies do not count as good."""
     state = afr.copies.inodes.known(target.gfid)
     if state is None or not isinstance(target, Fd) or state.missed_removal.isdisjoint(afr.copies.up):
         return NOBODY
