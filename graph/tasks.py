@@ -15,7 +15,7 @@ import anyio
 import anyio.abc
 
 from .errors import fail
-from .futures import Awaited, ReplyFuture, running_loop
+from .futures import Awaited, ReadyReply, ReplyFuture, running_loop
 
 R = TypeVar("R")
 
@@ -141,22 +141,21 @@ class Tasks:
         task.add_done_callback(lambda _: self._ended(task.cancel, work, future))
         return future
 
-    def begin(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
+    def begin(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R] | ReadyReply[R]:
         """The same for work that mostly ends without waiting: a task would cost more than the work. It begins in the
         task of its caller, and gets one of its own where it has to wait. So it must have begun nothing by then that
         belongs to one task, such as a time limit (see `Translator.waits_in_any_task`)."""
-        if self._loop is None or self.closed:
+        if self._loop is None or self._closed:
             return self.start(work)
-        future: ReplyFuture[R] = ReplyFuture()
         try:
             awaited = work.send(None)
         except StopIteration as end:
-            future.resolve(end.value)
+            return ReadyReply(end.value)
         except Exception as error:
-            future.reject(error)
-        else:
-            return self.start(_continued(work, awaited))
-        return future
+            failed: ReplyFuture[R] = ReplyFuture()
+            failed.reject(error)
+            return failed
+        return self.start(_continued(work, awaited))
 
     def _start_on_trio(self, work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
         """In a system task: it is not cancelled with its caller, nor with all other tasks of the program."""

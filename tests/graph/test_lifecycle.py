@@ -256,7 +256,7 @@ async def test_work_that_never_waits_gets_no_task_and_other_work_outlives_its_ca
     refused: ReplyFuture[None] = ReplyFuture()
     async with Graph(Leaf("leaf")) as graph:
         before = asyncio.all_tasks()
-        assert graph.tasks.begin(at_once("known")).result() == "value"
+        assert await graph.tasks.begin(at_once("known")) == "value"
         with pytest.raises(KeyError):
             await graph.tasks.begin(at_once("other"))
         assert asyncio.all_tasks() == before

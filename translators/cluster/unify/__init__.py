@@ -16,6 +16,7 @@ how names change
     strays               what is in the way on a child is renamed
     moving               rename
     locking, transaction the locks around the steps, and what happens where two clients meet
+    own_locks            the same locks, where one program has the disks to itself
     intents, journal     what is written down before the first step
     hidden               what the namespace has for that, and callers do not see
     finishing            how a change is completed after a step failed, or its client died

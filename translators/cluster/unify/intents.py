@@ -88,6 +88,13 @@ class Intent:
         return cls(Gfid(parent), name, Gfid(old_parent), old_name, Gfid(replaced))
 
 
+def intent_to_make(loc: Loc) -> bytes:
+    """`Intent.of(loc).encode()` in one step: each new file needs it."""
+    if len(loc.name) > NAME_BYTES_MAX:
+        raise fail(errno.ENAMETOOLONG, loc.name)
+    return _HEADER.pack(_NAMES, loc.parent, NULL_GFID, NULL_GFID, len(loc.name)) + loc.name
+
+
 def _damaged() -> OSError:
     return fail(errno.EIO, "an intent in the namespace is damaged, or a later version of volgraph has written it")
 

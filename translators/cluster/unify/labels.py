@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import struct
 from contextlib import suppress
+from functools import lru_cache
 
 from volgraph.graph import Fd, Gfid, Iatt, Loc, LookedUp, Translator
 from volgraph.graph.lazy_attrs import define
@@ -44,6 +45,11 @@ class Label:
         return entry.replaced(
             size=self.size, blocks=-(-self.size // 512), mtime_ns=self.mtime_ns, ctime_ns=self.mtime_ns
         )
+
+
+@lru_cache(maxsize=1024)
+def label_of_new_file(disk: str) -> bytes:
+    return Label(disk).encode()
 
 
 async def set_label(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> None:

@@ -5,15 +5,15 @@ If no other program can change the disks, the locks are kept here, where they co
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Awaitable, Iterable
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 
-from volgraph.graph import EntryLockCommand, Loc, LockType, ReplyFuture
+from volgraph.graph import EntryLockCommand, Loc, LockType
 
 from .leases import surely_unlock
-from .members import Members, Name
+from .members import Members
+from .own_locks import Name
 
 
 def locked(members: Members, locs: tuple[Loc, ...]) -> AbstractAsyncContextManager[None]:
@@ -67,36 +67,16 @@ class _LockedHere:
     async def __aenter__(self) -> None:
         try:
             for name in self._names:
-                waiting = self._locks.get(name)
-                if waiting is None:
-                    self._locks[name] = deque()
-                else:
-                    await self._wait(name, waiting)
+                if not self._locks.take_if_free(name):
+                    await self._locks.wait_for(name)
                 self._held.append(name)
         except BaseException:
             self._unlock()
-            raise
-
-    async def _wait(self, name: Name, waiting: deque[ReplyFuture[None]]) -> None:
-        turn: ReplyFuture[None] = ReplyFuture()
-        waiting.append(turn)
-        try:
-            await turn
-        except BaseException:
-            if turn.settled:  # cancelled, and the lock came at the same time
-                self._held.append(name)
-            else:
-                waiting.remove(turn)
             raise
 
     async def __aexit__(self, *_: object) -> None:
         self._unlock()
 
     def _unlock(self) -> None:
-        """The one who has waited longest gets the lock."""
         for name in self._held:
-            waiting = self._locks[name]
-            if waiting:
-                waiting.popleft().resolve(None)
-            else:
-                del self._locks[name]
+            self._locks.give(name)

@@ -1,30 +1,29 @@
 """The members of a unify are its children and its namespace: which are up, and which answers for an object.
 
-Most other files of this folder take a `Members`. Of them, this file imports only `leases`, which needs none.
+Most other files of this folder take a `Members`. This file imports only those that need none.
 """
 
 from __future__ import annotations
 
 import errno
 import itertools
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import cached_property
-from typing import Any, Concatenate, ParamSpec, TypeAlias, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from volgraph.graph import Call, Fd, Gfid, Inodes, Outcome, ReplyFuture, State, Translator, Xdata, fail, fan_out
 from volgraph.graph.graph import children_first, reached_only_through
 from volgraph.graph.lazy_attrs import define
+from volgraph.graph.seams import Clock
 from volgraph.graph.tasks import Tasks
 
 from .journal import Journal
 from .leases import Lease, Leases
+from .own_locks import OwnLocks
 
 P = ParamSpec("P")
 R = TypeVar("R")
-
-Name: TypeAlias = tuple[Gfid, bytes]
-"""The gfid of a directory, and a name in it."""
 
 OWN_PID = -6
 """The pid of a unify's own calls. A pid below zero tells bricks that a call is no application's."""
@@ -117,17 +116,20 @@ class Members:
         self.owner_salt = b""
         """Random, so that the lock owners of two clients differ."""
         self._owners = itertools.count(1)
-        self.own_locks: dict[Name, deque[ReplyFuture[None]]] = {}
-        """The names that are locked in this program (see locking.py), each with those who wait for it."""
+        self.own_locks = OwnLocks()
 
     @cached_property
     def is_alone(self) -> bool:
         """Do all changes on the members go through this unify? Then nothing that it knows can be outdated."""
         return reached_only_through(self.unify) and not any(node.remote for node in children_first(self.unify))
 
-    @property
+    @cached_property
     def tasks(self) -> Tasks:
         return self.unify.tasks
+
+    @cached_property
+    def clock(self) -> Clock:
+        return self.unify.seams.clock
 
     @property
     def knows_its_disks(self) -> bool:

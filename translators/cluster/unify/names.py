@@ -16,11 +16,12 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import TypeAlias
+from functools import partial
+from typing import Any, TypeAlias
 
-from volgraph.graph import NULL_GFID, Call, Fd, Gfid, Loc, Made, Removed, Translator, fail, fan_out
+from volgraph.graph import NULL_GFID, Call, Fd, Gfid, Loc, Made, ReadyReply, Removed, Translator, fail, fan_out
 from volgraph.graph.whole_files import CONTENTS_KEY, WholeFile
 
 from ..one_reply import first_error
@@ -28,9 +29,9 @@ from .debts import owe_for
 from .directory_heal import heal_missing
 from .finishing import finish
 from .holders import entry_at, holders_at, lost, object_at, object_or_none, owe_file
-from .intents import Intent, declare, withdraw
+from .intents import Intent, declare, intent_to_make, withdraw
 from .known_disks import read_draining
-from .labels import Label, label_filled, write_label
+from .labels import label_filled, label_of_new_file, write_label
 from .lost_namespace import is_empty
 from .members import Members
 from .missed import question_of, with_stood
@@ -51,36 +52,31 @@ Make: TypeAlias = Callable[[Translator, Call], Awaitable[Made]]
 # --- files -------------------------------------------------------------------------------------------------------
 
 
-async def create(
+def create(
     members: Members, scheduler: Scheduler, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd
-) -> Made:
+) -> Coroutine[Any, Any, Made]:
     """Without O_EXCL, an existing file is opened on its holder."""
     flags |= os.O_CREAT
-    since, holder = 0, members.namespace
 
     def enter(namespace: Translator, call: Call) -> Awaitable[Made]:
         return namespace.mknod(call, loc, stat.S_IFREG | stat.S_IMODE(mode), 0, umask)
 
     def put(child: Translator, call: Call) -> Awaitable[Made]:
-        nonlocal holder
-        holder = child
         return child.create(call, loc, flags | os.O_EXCL, mode, umask, fd)
 
     async def work() -> Made:
-        nonlocal since, holder
         since = members.leases.number
         try:
-            return await _make_file(members, scheduler, call, loc, enter, put)
+            holder, made = await _make_file(members, scheduler, call, loc, enter, put)
         except FileExistsError:
             if flags & os.O_EXCL:
                 raise
-        holder, made = await _open_existing(members, call, loc, flags, mode, umask, fd)
+            holder, made = await _open_existing(members, call, loc, flags, mode, umask, fd)
+        fd.gfid = made.iatt.gfid
+        opened(members, fd, flags, holder, since)
         return made
 
-    made = await change_names(members, (loc,), work)
-    fd.gfid = made.iatt.gfid
-    opened(members, fd, flags, holder, since)
-    return made
+    return change_names(members, (loc,), work)
 
 
 async def mknod(members: Members, scheduler: Scheduler, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Made:
@@ -95,17 +91,19 @@ async def mknod(members: Members, scheduler: Scheduler, call: Call, loc: Loc, mo
             call = call.with_xdata({**(call.xdata or {}), **WholeFile(b"", file.uid, file.gid).xdata})
         return make(namespace, call)
 
-    return await change_names(members, (loc,), lambda: _make_file(members, scheduler, call, loc, enter, make))
+    return (await change_names(members, (loc,), lambda: _make_file(members, scheduler, call, loc, enter, make)))[1]
 
 
 async def symlink(members: Members, scheduler: Scheduler, call: Call, target: bytes, loc: Loc, umask: int) -> Made:
     def make(node: Translator, call: Call) -> Awaitable[Made]:
         return node.symlink(call, target, loc, umask)
 
-    return await change_names(members, (loc,), lambda: _make_file(members, scheduler, call, loc, make, make))
+    return (await change_names(members, (loc,), lambda: _make_file(members, scheduler, call, loc, make, make)))[1]
 
 
-async def _make_file(members: Members, scheduler: Scheduler, call: Call, loc: Loc, enter: Make, put: Make) -> Made:
+async def _make_file(
+    members: Members, scheduler: Scheduler, call: Call, loc: Loc, enter: Make, put: Make
+) -> tuple[Translator, Made]:
     """Enter the file into the namespace, and put it on the first child that takes it.
 
     The entry is made with its intent. Otherwise a client that meets the entry before the file exists would take the
@@ -113,14 +111,14 @@ async def _make_file(members: Members, scheduler: Scheduler, call: Call, loc: Lo
     """
     members.require_up(members.namespace)
     since = members.leases.number
-    children = await scheduler.order(loc)
-    gfid, intent = _wanted_gfid(call), Intent.of(loc)
-    raw = intent.encode()
-    is_in_journal = members.is_alone and await members.journal.add(gfid, raw)
-    xattrs = {} if is_in_journal else {members.intent_key: raw}
-    if disk := members.disk_of(children[0]):
-        xattrs[members.label_key] = Label(disk).encode()
-    entering = call.with_xdata({"gfid-req": gfid, **xattrs})
+    children = scheduler.known_order(loc) or await scheduler.order(loc)
+    gfid, intent = _wanted_gfid(call), intent_to_make(loc)
+    xdata: dict[str, bytes] = {"gfid-req": gfid}
+    if not (members.is_alone and await members.journal.add(gfid, intent)):
+        xdata[members.intent_key] = intent
+    if disk := members.disks.get(children[0].name):
+        xdata[members.label_key] = label_of_new_file(disk)
+    entering = call.with_xdata(xdata)
     try:
         entry = await enter(members.namespace, entering)
     except OSError as error:
@@ -137,7 +135,7 @@ async def _make_file(members: Members, scheduler: Scheduler, call: Call, loc: Lo
                 await members.namespace.unlink(members.own_call(), loc)
                 members.journal.drop(gfid)
             else:
-                await finish(members, gfid, intent)
+                await finish(members, gfid, Intent.of(loc))
         raise
     if call.asked(CONTENTS_KEY) is not None:  # no flush follows
         await label_filled(members, gfid, child, made.iatt)
@@ -146,7 +144,7 @@ async def _make_file(members: Members, scheduler: Scheduler, call: Call, loc: Lo
     await withdraw(members, gfid)
     scheduler.placed(child)
     members.remember_place(gfid, child, since)
-    return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
+    return child, Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
 
 
 async def _put_on_first(
@@ -171,14 +169,21 @@ async def _put_on_first(
     taken = next((child for child, refusal in refusals.items() if refusal.errno == errno.EEXIST), None)
     if taken is None:
         raise next(iter(refusals.values()))
-    return taken, await in_free_place(members, taken, loc, lambda: put(taken, call))
+    return taken, await in_free_place(members, taken, loc, partial(put, taken, call))
 
 
-async def _put(members: Members, child: Translator, call: Call, put: Make) -> Made:
+def _put(members: Members, child: Translator, call: Call, put: Make) -> Awaitable[Made]:
     """ENOSPC: the child is being emptied."""
     lease = members.leases.known_since(child, members.leases.number)
-    if lease is not None:
-        return await lease.counted(put(child, call), lambda: _put(members, child, call, put))
+    if lease is None:
+        return _put_beside_mover(members, child, call, put)
+    answer = put(child, call)
+    if isinstance(answer, ReadyReply):
+        return answer
+    return lease.counted(answer, partial(_put, members, child, call, put))
+
+
+async def _put_beside_mover(members: Members, child: Translator, call: Call, put: Make) -> Made:
     await read_draining(members)
     if child.name in members.draining:
         raise fail(errno.ENOSPC, f"{child.name} is being emptied")

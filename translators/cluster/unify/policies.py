@@ -15,7 +15,7 @@ from hashlib import blake2b
 from itertools import accumulate
 from operator import attrgetter
 from random import Random
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
 
 from volgraph.graph import fail
 from volgraph.graph.lazy_attrs import frozen
@@ -24,6 +24,8 @@ from ..file_names import fits
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
+
+T = TypeVar("T")
 
 GROUP = "volgraph.schedulers"
 
@@ -52,17 +54,26 @@ and a source of chance. Children that the policy leaves out never get the file."
 _BY_FREE = attrgetter("free")
 
 
+class Lottery(Generic[T]):
+    """Draws one of several by chance, in proportion to their lots."""
+
+    def __init__(self, lots: Mapping[T, int]) -> None:
+        self._all = sorted(lots, key=lots.__getitem__, reverse=True)
+        self._ends = [*accumulate(map(lots.__getitem__, self._all))]
+
+    def draw(self, chance: Random) -> list[T]:
+        """The winner, and then the others by their lots."""
+        order, ends = self._all[:], self._ends
+        place = bisect(ends, chance.random() * ends[-1], 0, len(ends) - 1) if ends[-1] else chance.randrange(len(ends))
+        order.insert(0, order.pop(place))
+        return order
+
+
 def by_free_space(rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random) -> Sequence[Room]:
     """By chance, in proportion to the free space. This needs no memory: so the files of separate commands are spread,
     too, and all children become full at about the same time. If that child refuses the file, the one with the most free
     space is next."""
-    if len(rooms) < 2:
-        return rooms
-    order = sorted(rooms, key=_BY_FREE, reverse=True)
-    ends = [*accumulate(map(_BY_FREE, order))]
-    place = bisect(ends, chance.random() * ends[-1], hi=len(ends) - 1) if ends[-1] else chance.randrange(len(ends))
-    order.insert(0, order.pop(place))
-    return order
+    return Lottery({room: room.free for room in rooms}).draw(chance) if len(rooms) > 1 else rooms
 
 
 def in_turn(rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random) -> Sequence[Room]:

@@ -6,13 +6,16 @@ from __future__ import annotations
 import errno
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from random import Random
+
+import attrs
 
 from volgraph.graph import ROOT_LOC, Loc, Outcome, Space, Translator, children_first, fail, fan_out
 from volgraph.graph.lazy_attrs import define
 
 from .known_disks import read_draining
 from .members import Members
-from .policies import Policy, Room
+from .policies import Lottery, Policy, Room, by_free_space
 
 REFRESH_SECONDS = 10.0
 """How long the free space of the children is taken for known."""
@@ -29,10 +32,13 @@ class Scheduler:
     read_only: Collection[str] = ()
     turn: int = 0
     """The number of the child whose turn it is."""
+    chance: Random = attrs.field(factory=Random)
     _rooms: Mapping[Translator, Room] = {}
     _all: Sequence[Room] = ()
     """The same in the order of the children, if all of them were up when `Members.turns` was `_all_at`."""
     _all_at: int = 0
+    _lottery: Lottery[Translator] | None = None
+    """What the default policy makes of `_all`."""
     _least_free: float = -1
     """What the child with the least room has free; -1 if a child is nearly full."""
     _spare: float = 0
@@ -41,14 +47,21 @@ class Scheduler:
     _known_at: int = 0
     """The number of the newest lease then."""
 
+    def known_order(self, loc: Loc) -> list[Translator] | None:
+        """The same as `order`, if no child has to be asked."""
+        if not self._all_take_files():
+            return None
+        if self._lottery is not None and self.members.last_size <= self._least_free:
+            return self._lottery.draw(self.chance)
+        return self._in_order([*self._all[self.turn :], *self._all[: self.turn]], loc)
+
     async def order(self, loc: Loc, besides: Collection[Translator] = ()) -> list[Translator]:
         """The children for a new file, the best one first. ENOTCONN if none of them may get it."""
+        return (not besides and self.known_order(loc)) or self._in_order(await self._offered(besides), loc)
+
+    def _in_order(self, offered: Sequence[Room], loc: Loc) -> list[Translator]:
         members = self.members
-        if besides or not self._all_take_files():
-            offered = await self._offered(besides)
-        else:
-            offered = [*self._all[self.turn :], *self._all[: self.turn]]
-        chosen = self.policy(offered, loc.name, loc.parent, members.unify.seams.random) if offered else ()
+        chosen = self.policy(offered, loc.name, loc.parent, self.chance) if offered else ()
         if not chosen:
             raise fail(errno.ENOTCONN, f"{members.name}: no child that may get this file is up")
         if members.last_size > self._least_free:
@@ -73,6 +86,8 @@ class Scheduler:
         rooms = {child: Room(child.name) for child in in_turn} if alone else await self.rooms(in_turn)
         if not (left_out or alone):
             self._all, self._all_at = [rooms[child] for child in members.children], turns
+            lots = {child: rooms[child].free for child in in_turn}
+            self._lottery = Lottery(lots) if self.policy is by_free_space else None
         return [rooms[child] for child in in_turn if child.name not in members.draining]
 
     def placed(self, child: Translator) -> None:
@@ -88,17 +103,17 @@ class Scheduler:
     def _are_known(self, children: Sequence[Translator]) -> bool:
         members = self.members
         # After a mover has ended, a child may get no new files any more.
-        if members.unify.seams.clock.monotonic() >= self._known_until or members.leases.number != self._known_at:
+        if members.clock.monotonic() >= self._known_until or members.leases.number != self._known_at:
             return False
         if len(self._rooms) < len(members.children) and not self._rooms.keys() >= set(children):
             return False
-        if members.filled.total() + members.last_size <= self._spare:
+        if sum(members.filled.values()) + members.last_size <= self._spare:
             return True
         return not any(map(self._may_have_filled_up, children))
 
     async def _ask(self, children: Sequence[Translator]) -> None:
         members = self.members
-        now, lease = members.unify.seams.clock.monotonic(), members.leases.number
+        now, lease = members.clock.monotonic(), members.leases.number
         draining = members.tasks.start(read_draining(members))
         members.filled.clear()
         outcomes = await fan_out(children, Translator.statfs, members.own_call(), ROOT_LOC)

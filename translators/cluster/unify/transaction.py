@@ -41,6 +41,14 @@ async def change_names(members: Members, locs: tuple[Loc, ...], work: Callable[[
     cancelled caller would leave the change in the middle."""
     if not members.knows_its_disks:
         await look_at_disks(members)
+    if len(locs) == 1 and members.is_alone and members.own_locks.take_if_free(name := (locs[0].parent, locs[0].name)):
+        try:  # the usual case, in the fewest steps
+            return await work()
+        except Unsettled as unsettled:
+            met = unsettled
+        finally:
+            members.own_locks.give(name)
+        await settle(members, met.gfid, met.intent)
     for _ in range(ATTEMPTS_MAX):
         async with locked(members, locs):
             try:

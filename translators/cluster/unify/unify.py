@@ -35,7 +35,6 @@ from volgraph.graph import (
     ParentUp,
     Removed,
     Renamed,
-    ReplyFuture,
     Space,
     State,
     Translator,
@@ -206,6 +205,7 @@ class Unify(OnePlace):
         for _, message, hint in self.problems():
             raise ValueError(f"{self.name}: {message}: {hint}")
         self._scheduler.turn = self.seams.random.randrange(len(self.children))
+        self._scheduler.chance.seed(self.seams.random.getrandbits(64))  # the seams ask the kernel for each number
         self.members.owner_salt = self.seams.random.getrandbits(64).to_bytes(8, "big")
 
     async def stop(self) -> None:
@@ -391,10 +391,11 @@ class Unify(OnePlace):
     async def _find_settled(self, call: Call, loc: Loc) -> Found:
         return await read_settled(self.members, lambda: find(self.members, call, loc))
 
-    def _change(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
+    def _change(self, work: Coroutine[Any, Any, R]) -> Awaitable[R]:
         """Run a change in a task of the graph, so that it is completed even if its caller is cancelled. With disks of
         this machine it mostly ends at once, and needs no task."""
-        return self.tasks.begin(work) if self.members.wait_in_any_task else self.tasks.start(work)
+        members = self.members
+        return members.tasks.begin(work) if members.wait_in_any_task else members.tasks.start(work)
 
     def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:
         return self._change(names.create(self.members, self._scheduler, call, loc, flags, mode, umask, fd))
