@@ -143,3 +143,8 @@ def test_what_must_be_refused_is_right_when_it_is() -> None:
     assert acks(FileExistsError(errno.EEXIST, "there")) == []
     assert acks(OSError(errno.EIO, "sick")) == []
     assert acks(None) == ["what had to be refused was acked"]
+
+
+def test_a_copy_that_says_itself_that_it_lacks_bytes_is_not_good_for_them() -> None:
+    assert torn((0, "b", ATTRIBUTES), (0, "mirror.volgraph-incomplete", DATA))
+    assert not torn((0, "b", ATTRIBUTES), (1, "mirror.volgraph-incomplete", DATA))

@@ -24,6 +24,9 @@ Value: TypeAlias = bytes | None
 Quorum: TypeAlias = Callable[[Collection[int]], bool]
 """Is this a quorum, given the indices of the children that are there?"""
 
+INCOMPLETE = ".volgraph-incomplete"
+"""How the key ends under which a copy says itself that it lacks bytes."""
+
 
 def any_child(present: Collection[int]) -> bool:
     return bool(present)
@@ -128,11 +131,12 @@ class Trial:
         """Is there a good copy for each kind of change, but none for all kinds? Then no read succeeds before a heal."""
         keys = {f"trusted.afr.{name}": bricks for name, bricks in self.below.items()}
         bad: list[set[int]] = [set(), set(), set()]
-        for marks in self.marks:
+        for child, marks in enumerate(self.marks):
             for counters in marks.values():
-                for key in keys.keys() & counters.keys():
-                    for kind, count in zip(bad, counters[key], strict=True):
-                        kind.update(keys[key] if count else ())
+                for key, counts in counters.items():
+                    lacking = (child,) if key.endswith(INCOMPLETE) else keys.get(key, ())
+                    for kind, count in zip(bad, counts, strict=False):
+                        kind.update(lacking if count else ())
         return len(set().union(*bad)) == len(self.children) > max(map(len, bad))
 
 
