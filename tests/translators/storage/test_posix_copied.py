@@ -100,3 +100,18 @@ async def test_a_brick_that_has_lost_its_attributes_says_so_and_goes_on(
     assert names == [b"f"]
     assert [f"brick {new}" in record.getMessage() for record in caplog.records] == [True]
     assert "copy it again with cp -a" in caplog.text
+
+
+@pytest.mark.skipif("xattr" not in MODES, reason="needs trusted.* attributes")
+async def test_hard_links_without_attributes_give_no_file_its_old_gfid(tmp_path: Path) -> None:
+    old, new = tmp_path / "old", tmp_path / "new"
+    old.mkdir()
+    async with running(old, "xattr") as hand:
+        gfid = await hand.file(b"f", b"text")
+    subprocess.run(["cp", "-R", "--preserve=links", old, new], check=True)  # as `tar` copies
+    assert (new / "f").stat().st_nlink == 2
+    async with running(new) as hand:
+        with pytest.raises(FileNotFoundError):
+            await hand.brick.lookup(hand.call(), Loc(gfid))
+
+    assert ((new / "f").read_bytes(), (new / "f").stat().st_nlink) == (b"text", 1)

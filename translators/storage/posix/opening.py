@@ -28,6 +28,7 @@ from .owner_access import take_back
 from .owners_disk import for_its_owner
 from .places import itself, where
 from .read_only_disk import ReadOnlyDisk
+from .sweeping import drop_handles_without_gfid
 from .trash import empty_trash
 from .unmounted import check_mounted
 
@@ -354,6 +355,7 @@ def _mark_root(brick: Brick, directory: str) -> None:
     at = itself(brick.root_fd)
     known = brick.metadata.get(ROOT_GFID, at, GFID_KEY)
     if known is None:
+        drop_handles_without_gfid(brick)  # first: if this is cut off, the next start does the rest
         brick.metadata.set(ROOT_GFID, at, GFID_KEY, ROOT_GFID)
         if brick.owner.ended_cleanly:  # it has been in use before
             log.warning(

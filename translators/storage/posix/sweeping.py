@@ -24,7 +24,7 @@ from volgraph.graph import ROOT_GFID, Gfid
 from ..heal_index import INDEXES
 from .brick import Brick
 from .handles import DEPTH_MAX, handle_name, is_symlink_alone
-from .places import itself, where
+from .places import NOWHERE, itself, where
 
 SLICE = 64
 """How many handles are checked without a pause."""
@@ -32,17 +32,12 @@ SLICE = 64
 
 def sweep(brick: Brick) -> Iterator[None]:
     """Yields between slices, so that the caller can let fops run."""
-    for outer in _folders(brick, b"."):
-        for inner in _folders(brick, outer):
-            with _listed(brick, outer + b"/" + inner) as names:
-                for number, name in enumerate(names):
-                    gfid = _gfid(name)
-                    if gfid is not None:
-                        with suppress(PermissionError):  # this user may not look: the object stays as it is
-                            _check(brick, gfid)
-                    if number % SLICE == SLICE - 1:
-                        yield
+    for gfid in _handles(brick):
+        if gfid is None:
             yield
+            continue
+        with suppress(PermissionError):  # this user may not look: the object stays as it is
+            _check(brick, gfid)
     last = Gfid()
     while known := brick.metadata.gfids(last, SLICE):
         for gfid in known:
@@ -55,6 +50,30 @@ def sweep(brick: Brick) -> Iterator[None]:
             _check_row(brick, gfid)
         yield
     brick.owner.swept = True
+
+
+def drop_handles_without_gfid(brick: Brick) -> None:
+    """For a brick that was copied without its extended attributes, before it is used. `tar` keeps hard links: then a
+    file would have no gfid by its name, and its old one by its handle. A heal would write into the wrong file."""
+    for gfid in filter(None, _handles(brick)):
+        st = brick.handles.stat(gfid)
+        if st is not None and st.st_nlink > 1:
+            claim = brick.metadata.claim(where(brick.fd, handle_name(gfid)), st, NOWHERE)
+            if claim is None or claim[0] != gfid:
+                brick.remove_remains(gfid)
+
+
+def _handles(brick: Brick) -> Iterator[Gfid | None]:
+    """The gfids of all handles; None after each slice."""
+    for outer in _folders(brick, b"."):
+        for inner in _folders(brick, outer):
+            with _listed(brick, outer + b"/" + inner) as names:
+                for number, name in enumerate(names):
+                    if (gfid := _gfid(name)) is not None:
+                        yield gfid
+                    if number % SLICE == SLICE - 1:
+                        yield None
+            yield None
 
 
 def _folders(brick: Brick, above: bytes) -> list[bytes]:
