@@ -169,6 +169,14 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
     def found(words: str, advice: str, *commands: NextCommand) -> Finding:
         return Finding("degraded", words, (*commands_in(advice, names, spec), *commands))
 
+    balance = NextCommand(spec.command("balance"), "moves files from full disks to those with room")
+    pooled = {
+        part.name
+        for node in nodes
+        if node.type == "cluster/unify"
+        for child in node.children
+        for part in nodes_of(child)
+    }
     if tree.state != "up":
         why = _why_down(nodes)
         yield Finding(
@@ -191,14 +199,14 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
         yield from _of_copies(node, spec, found)
         if node.type == "cluster/unify" and (full := [each.name for each in nodes_of(node) if _has_no_room(each)]):
             words = f"{' and '.join(full)} {'is' if len(full) == 1 else 'are'} full: new files go to other disks"
-            balance = NextCommand(spec.command("balance"), "moves files from full disks to those with room")
             yield Finding("healthy", words, (balance,))
         told = [child.kept_out for child in node.children if child.kept_out]
         for warning in node.health:
             if warning != missed(node.misses) and not any(why in warning for why in told):
                 verify = NextCommand(spec.command("heal", "--verify"), "compares all files")
                 words = f"{node.name}: {warning}" if node.children else f"{node.name} is {warning}"
-                helps = {"suspect": [verify], FULL: [_makes_room(spec)], READ_ONLY: list(_makes_writable(node))}
+                room = [balance, _makes_room(spec)] if node.name in pooled else [_makes_room(spec)]
+                helps = {"suspect": [verify], FULL: room, READ_ONLY: list(_makes_writable(node))}
                 yield found(words, warning, *helps.get(warning, ()))
         if node.behind is not None:
             yield from _at_server(node.name, node.behind, spec)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.translators.cluster.test_unify_away import ALL, but, filled
@@ -138,8 +140,9 @@ async def test_of_two_copies_with_the_same_bytes_one_goes_and_others_wait_for_a_
         for name, data in (("on0", b"on0"), ("d/on0", b"differs")):
             above = (await bench.find("d")).gfid if "/" in name else ROOT_GFID
             await write_on(bench.gates[1], above, "on0", data, (await bench.find(name)).gfid)
-        double = Finding("double", b"/d/on0", ("c0", "c1"), "c0 has the one that is read")
-        assert await healed(bench) == [double]
+        (double,) = await healed(bench)
+        assert double == Finding("double", b"/d/on0", ("c0", "c1"), double.note)
+        assert re.fullmatch(r"c0 has the one that is read; c0: 5 bytes of [\d: -]+; c1: 7 bytes of .+", double.note)
         assert bench.holders("on0") == [0]
         assert await healed(bench, keep="c1", below=b"/d/on0") == []
         assert await bench.read("d/on0") == b"differs"

@@ -34,6 +34,8 @@ when a child is away
 when a child or the namespace was replaced
     looking              the disks are looked at before names are read or changed
     known_disks          each child is known by an id: an empty mount point is a disk that is away
+    milestones           a disk or a namespace that is an older state of itself is not used
+    mirror_copies        nor is a second copy of one mirror
     lost_namespace       an empty namespace is refused
     directory_heal       directories are made again where they are missing
     looking_over         `volgraph heal` compares the namespace with the children

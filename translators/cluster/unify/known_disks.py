@@ -6,6 +6,7 @@ children. They are compared each time that a member comes up:
 | the root of the child | the list | the child |
 |---|---|---|
 | has an id | has the id | takes part, also under another name than before |
+| has an id, and an old milestone | has the id | is kept out until a person accepts it (see milestones.py) |
 | has no id, or another one | has the name | is kept out until a person accepts it: not mounted, or replaced |
 | has no id, or another one | lacks the name | is new, and gets an id |
 
@@ -16,20 +17,19 @@ from __future__ import annotations
 
 import errno
 import json
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 
 import attrs
 
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
-    EntryLockCommand,
-    LockType,
     LookedUp,
     Outcome,
     State,
     Translator,
+    Xdata,
     fail,
     fan_out,
 )
@@ -37,11 +37,17 @@ from volgraph.graph.lazy_attrs import define, frozen
 from volgraph.graph.whole_listing import NO_FILES, entries_of
 
 from .hidden import HIDDEN
+from .locking import list_locked
+from .lost_namespace import is_empty
 from .members import Members
+from .milestones import Notes, begin_ahead, number_on_disk, tell
+from .mirror_copies import second_copies
 
 NOT_MOUNTED = "its disk is not mounted or was replaced"
 ANOTHER_DISK = "another disk stands in its place"
 SAME_DISK = "it has the same disk as "
+OLDER_DISK = "its disk was restored or replaced by an old copy: it has old files"
+SAME_MIRROR = "it is a copy of the same mirror as "
 DIRECTORY = 4
 """What a listing calls a directory (DT_DIR)."""
 
@@ -68,6 +74,32 @@ class Verdict:
     """By id, the name that the spec has for a known disk."""
     new: list[str]
     """Children that need an id."""
+
+
+@frozen
+class Roots:
+    """What stands on the roots of the members. Children are given by their names."""
+
+    known: list[Disk] | None
+    """The list of the namespace."""
+    notes: Notes
+    found: dict[str, str]
+    """The ids of the children that are up; "" if one has none."""
+    numbers: dict[str, int]
+    """Their milestones."""
+    troubles: dict[str, str]
+    """Why others could not be asked."""
+
+    @property
+    def is_namespace_older(self) -> bool:
+        ids = {disk.id for disk in self.known or ()}
+        ours = [name for name, id in self.found.items() if id and (self.known is None or id in ids)]
+        return any(self.numbers[name] > self.notes.own for name in ours)
+
+    @property
+    def older_disks(self) -> list[str]:
+        ids = {disk.id for disk in self.known or ()}
+        return [name for name, id in self.found.items() if id in ids and self.numbers[name] < self.notes.of(id)]
 
 
 def judge(known: Sequence[Disk], found: Mapping[str, str]) -> Verdict:
@@ -120,17 +152,30 @@ def decoded(raw: object) -> list[Disk] | None:
 
 
 async def recognise(members: Members) -> None:
-    """Find out which children take part. One whose root cannot be read takes no part until it can."""
-    known, found, troubles = await _read(members)
-    verdict = judge(known or (), found)
-    if verdict.new or verdict.renamed:
-        async with _locked(members):
-            known, found, troubles = await _read(members)  # another client may have changed the list
-            known, verdict = await _enter(members, known, found)
-    members.keep_out({**verdict.kept_out, **troubles})
+    """Find out which children take part. One whose root cannot be read takes no part until it can. EIO: the namespace
+    is an old one."""
+    roots = await _read(members)
+    known, verdict = roots.known, judge(roots.known or (), roots.found)
+    if verdict.new or verdict.renamed or roots.is_namespace_older:
+        async with list_locked(members):
+            roots = await _read(members)  # another client may have changed the list, or passed a milestone
+            await _refuse_older_namespace(members, roots)
+            known, verdict = await _enter(members, roots)
+    members.keep_out({**dict.fromkeys(roots.older_disks, OLDER_DISK), **verdict.kept_out, **roots.troubles})
     members.disks = {disk.name: disk.id for disk in known or ()}
     _note_drained(members, known or ())
-    members.all_asked = not troubles
+    members.all_asked = not roots.troubles
+
+
+async def _refuse_older_namespace(members: Members, roots: Roots) -> None:
+    """It would hide new files, undo renames, and remove files for debts that no longer hold. An empty one does none of
+    that."""
+    if roots.is_namespace_older and not await is_empty(members.namespace, members.own_call()):
+        raise fail(
+            errno.EIO,
+            f"{members.name}: the namespace is older than the disks (bring back the one that was used last; if there is"
+            " none: put an empty directory in its place and heal --adopt builds it from the files)",
+        )
 
 
 def _note_drained(members: Members, known: Collection[Disk]) -> None:
@@ -140,32 +185,43 @@ def _note_drained(members: Members, known: Collection[Disk]) -> None:
 
 def next_step(name: str, why: str) -> str:
     """What a person does about a child that is kept out."""
-    if why in (NOT_MOUNTED, ANOTHER_DISK):
+    if why in (NOT_MOUNTED, ANOTHER_DISK, OLDER_DISK):
         return f"bring the right disk back; to use this one in its place: heal --accept {name}"
     if why.startswith(SAME_DISK):
         return "correct its directory in the spec"
+    if why.startswith(SAME_MIRROR):
+        return f"make that mirror one child in the spec; or heal it, and then give {name} an empty directory"
     return "it is asked again by itself"
 
 
 async def accept(members: Members, name: str) -> None:
     """A person says that the disk at this name is to be used. What the disk had that stood there before is lost."""
-    async with _locked(members):
-        known, found, troubles = await _read(members)
+    async with list_locked(members):
+        roots = await _read(members)
+        known, found, troubles = roots.known or (), roots.found, roots.troubles
         if name not in found:
             raise fail(errno.ENOTCONN, f"{name} is away{f': {troubles[name]}' if name in troubles else ''}")
-        if judge(known or (), found).kept_out.get(name, "").startswith(SAME_DISK):
+        if judge(known, found).kept_out.get(name, "").startswith(SAME_DISK):
             raise fail(errno.EINVAL, f"{name} has the same disk as another child: correct its directory in the spec")
-        if found[name] not in [disk.id for disk in known or () if disk.id]:
-            if any(disk.name == name and disk.id for disk in known or ()):
+        await _refuse_older_namespace(members, roots)
+        if name in roots.older_disks:
+            await note_lost(members)
+            await _catch_up(members, name, roots.notes)
+        elif found[name] not in [disk.id for disk in known if disk.id]:
+            if other := (await second_copies(members, [name])).get(name):
+                raise fail(errno.EINVAL, f"{name}: {SAME_MIRROR}{other} ({next_step(name, SAME_MIRROR)})")
+            if any(disk.name == name and disk.id for disk in known):
                 await note_lost(members)
+            if roots.numbers[name]:
+                await _catch_up(members, name, roots.notes)
             id = await _give_id(members, name)
-            await _write(members, [*(disk for disk in known or () if disk.name != name), Disk(id, name)])
+            await _write(members, [*(disk for disk in known if disk.name != name), Disk(id, name)])
     members.generation += 1
 
 
 async def set_draining(members: Members, name: str, draining: bool, emptied: bool = False) -> None:
     """All clients read this within seconds (see schedulers.py). EINVAL: the disk has no id."""
-    async with _locked(members):
+    async with list_locked(members):
         known = await _list(members)
         if name not in {disk.name for disk in known or () if disk.id}:
             raise fail(errno.EINVAL, f"{name} has no id yet: all disks must have been up once with the namespace")
@@ -188,7 +244,7 @@ async def forget(members: Members, name: str) -> None:
     if any(child.name == name for child in members.children_up):
         how = "leave it out of the spec" if name in members.emptied else "empty it with drain"
         raise fail(errno.EBUSY, f"{name} is up: to take it out, {how}")
-    async with _locked(members):
+    async with list_locked(members):
         known = await _list(members) or ()
         if Disk(members.disks.get(name, ""), name, draining=True, emptied=True) not in known:
             await note_lost(members)
@@ -202,11 +258,15 @@ async def read_draining(members: Members) -> None:
 
 
 async def _list(members: Members) -> list[Disk] | None:
-    call = members.own_call({members.disks_key: 0, members.lost_key: 0, members.few_key: 0})
-    found = (await members.namespace.lookup(call, ROOT_LOC)).xdata or {}
+    return decoded((await _on_namespace(members)).get(members.disks_key))
+
+
+async def _on_namespace(members: Members) -> Xdata:
+    keys = (members.disks_key, members.lost_key, members.few_key, members.milestones_key)
+    found = (await members.namespace.lookup(members.own_call(dict.fromkeys(keys, 0)), ROOT_LOC)).xdata or {}
     members.may_have_lost = bool(found.get(members.lost_key))
     members.has_too_few_copies = bool(found.get(members.few_key))
-    return decoded(found.get(members.disks_key))
+    return found
 
 
 async def note_lost(members: Members) -> None:
@@ -237,14 +297,19 @@ async def note_too_few_copies(members: Members, are_too_few: bool) -> None:
 # --- the ids on the roots --------------------------------------------------------------------------------------------
 
 
-async def _read(members: Members) -> tuple[list[Disk] | None, dict[str, str], dict[str, str]]:
-    """The namespace's list, the ids of the children that are up, and why others could not be asked."""
-    known = await _list(members)
+async def _read(members: Members) -> Roots:
+    """The namespace first: what it has noted of a disk is true of every later answer of that disk."""
+    told = await _on_namespace(members)
     up = [child for child in members.children if child.state is State.UP]
-    outcomes = await fan_out(up, Translator.lookup, members.own_call({members.disk_key: 0}), ROOT_LOC)
-    found = {each.child.name: _id_of(members, each) for each in outcomes if each.ok}
-    troubles = {each.child.name: f"its root cannot be read: {each.error}" for each in outcomes if not each.ok}
-    return known, found, troubles
+    asking = members.own_call({members.disk_key: 0, members.milestone_key: 0})
+    outcomes = await fan_out(up, Translator.lookup, asking, ROOT_LOC)
+    return Roots(
+        decoded(told.get(members.disks_key)),
+        Notes.read(members, told),
+        {each.child.name: _id_of(members, each) for each in outcomes if each.ok},
+        {each.child.name: number_on_disk(members, each.reply.xdata) for each in outcomes if each.ok},
+        {each.child.name: f"its root cannot be read: {each.error}" for each in outcomes if not each.ok},
+    )
 
 
 def _id_of(members: Members, outcome: Outcome[LookedUp]) -> str:
@@ -252,22 +317,34 @@ def _id_of(members: Members, outcome: Outcome[LookedUp]) -> str:
     return bytes(raw).hex() if isinstance(raw, (bytes, bytearray, memoryview)) else ""
 
 
-async def _enter(members: Members, known: list[Disk] | None, found: Mapping[str, str]) -> tuple[list[Disk], Verdict]:
+async def _enter(members: Members, roots: Roots) -> tuple[list[Disk], Verdict]:
     """Bring the list up to date, and give ids to new children. First the child gets its id, then the list: a child with
     an id that the list lacks is taken for a new one again.
 
     A child that cannot store an id, such as a read-only one, takes part without.
     """
+    known, found, notes = roots.known, roots.found, roots.notes
     verdict = judge(known or (), found)
     if known is None and len(found) < len(members.children):
         return [], Verdict({}, {}, [])
+    copies = await second_copies(members, verdict.new) if verdict.new else {}
+    verdict.kept_out |= {name: SAME_MIRROR + other for name, other in copies.items()}
+    if known is None and copies:  # an id on one of them would be a difference between the copies of the mirror
+        return [], verdict
     unmounted = await _unmounted(members, verdict.new, known, found)
     verdict.kept_out.update(dict.fromkeys(unmounted, NOT_MOUNTED))
+    is_built_anew = roots.is_namespace_older or (known is None and any(found.values()))
+    if is_built_anew:
+        used = [members.by_name[name] for name, id in found.items() if id and name not in verdict.kept_out]
+        with suppress(OSError):
+            notes = await begin_ahead(members, max(notes.own, *roots.numbers.values()), used)
     disks = [attrs.evolve(disk, name=verdict.renamed.get(disk.id, disk.name)) for disk in known or () if disk.id]
     disks += [Disk("", name) for name in unmounted]
     for name in verdict.new:
-        if name not in unmounted:
+        if name not in verdict.kept_out:
             with suppress(OSError):
+                if not is_built_anew and not notes.of(found[name]) <= roots.numbers[name] <= notes.own:
+                    await _catch_up(members, name, notes)
                 disks.append(Disk(found[name] or await _give_id(members, name), name))
     if disks != known:
         with suppress(OSError):
@@ -301,6 +378,12 @@ async def _unmounted(
     return empty if lost or DIRECTORY in entries.values() else []
 
 
+async def _catch_up(members: Members, name: str, notes: Notes) -> None:
+    """From now on the disk is neither older nor newer than the namespace."""
+    if not await tell(members, [members.by_name[name]], notes.own):
+        raise fail(errno.EROFS, f"nothing can be written to {name}: make its disk writable, and make room on it")
+
+
 async def _give_id(members: Members, name: str) -> str:
     child = next(child for child in members.children if child.name == name)
     id = members.new_id()
@@ -310,19 +393,3 @@ async def _give_id(members: Members, name: str) -> str:
 
 async def _write(members: Members, disks: Collection[Disk]) -> None:
     await members.namespace.setxattr(members.own_call(), ROOT_LOC, {members.disks_key: encoded(disks)})
-
-
-@asynccontextmanager
-async def _locked(members: Members) -> AsyncIterator[None]:
-    """One client at a time changes the list."""
-    call, domain = members.own_call(), f"{members.name}:disks"
-
-    async def entrylk(command: EntryLockCommand) -> None:
-        await members.namespace.entrylk(call, domain, ROOT_LOC, None, command, LockType.WRITE)
-
-    await entrylk(EntryLockCommand.LOCK)
-    try:
-        yield
-    finally:
-        with suppress(OSError):  # a namespace that went down has dropped its locks
-            await entrylk(EntryLockCommand.UNLOCK)

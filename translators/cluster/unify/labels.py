@@ -54,6 +54,7 @@ def label_of_new_file(disk: str) -> bytes:
 
 async def set_label(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> None:
     """Write what the holder says. Its disk must have an id."""
+    members.change.resolve(None)
     label = Label(members.disk_of(holder), iatt.size, iatt.mtime_ns)
     await members.namespace.setxattr(members.brief, Loc(gfid), {members.label_key: label.encode()})
 

@@ -5,11 +5,11 @@ If no other program can change the disks, the locks are kept here, where they co
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Awaitable, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 
-from volgraph.graph import EntryLockCommand, Loc, LockType
+from volgraph.graph import ROOT_LOC, EntryLockCommand, Loc, LockType
 
 from .leases import surely_unlock
 from .members import Members
@@ -80,3 +80,19 @@ class _LockedHere:
     def _unlock(self) -> None:
         for name in self._held:
             self._locks.give(name)
+
+
+@asynccontextmanager
+async def list_locked(members: Members) -> AsyncIterator[None]:
+    """One client at a time changes what the root of the namespace says about the disks."""
+    call, domain = members.own_call(), f"{members.name}:disks"
+
+    async def entrylk(command: EntryLockCommand) -> None:
+        await members.namespace.entrylk(call, domain, ROOT_LOC, None, command, LockType.WRITE)
+
+    await entrylk(EntryLockCommand.LOCK)
+    try:
+        yield
+    finally:
+        with suppress(OSError):  # a namespace that went down has dropped its locks
+            await entrylk(EntryLockCommand.UNLOCK)

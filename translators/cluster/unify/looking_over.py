@@ -11,10 +11,11 @@ from __future__ import annotations
 import errno
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from time import localtime, strftime
 
 import attrs
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Entry, Gfid, Iatt, Loc, Translator
+from volgraph.graph import NULL_GFID, ROOT_GFID, Entry, Gfid, Iatt, Loc, Translator, fail
 from volgraph.graph.lazy_attrs import define, frozen
 from volgraph.graph.whole_listing import entries_of
 
@@ -82,12 +83,8 @@ class LookingOver:
             await look_at_disks(members)
             members.require_every_disk()
         if self.adopt:
-            members.require_up(*members.nodes)  # names that are on a child that is away would be missing
-            members.namespace_trusted = True
-            is_new = await is_empty(members.namespace, members.own_call())
+            is_new = await self._look_to_adopt()
         await look_at_disks(members)
-        if self.adopt:
-            members.require_up(*members.nodes)
         if is_new:
             await self._report_empty()
         if self.change:
@@ -112,6 +109,23 @@ class LookingOver:
             with suppress(OSError):
                 await nothing_is_lost(members)
         return self.found
+
+    async def _look_to_adopt(self) -> bool:
+        """Returns True if the namespace is empty. ENOTCONN: a disk is away, and its names would be missing."""
+        members, was_trusted = self.members, self.members.namespace_trusted
+        members.require_up(*members.nodes)
+        is_new = await is_empty(members.namespace, members.own_call())
+        members.namespace_trusted = True
+        try:
+            await look_at_disks(members)
+            for name, why in members.unify.kept_out.items():
+                raise fail(errno.ENOTCONN, f"{members.name}: {name} is kept out: {why}")
+            members.require_up(*members.nodes)
+        except BaseException:
+            members.namespace_trusted = was_trusted  # else all files would seem deleted
+            raise
+        members.change.resolve(None)
+        return is_new
 
     async def _report_empty(self) -> None:
         """A disk that has no id yet cannot be missed. If it is not mounted, only a person can see it."""
@@ -237,7 +251,19 @@ class LookingOver:
             if self.change:
                 await write_label(members, gfid, kept, (await kept.lookup(members.own_call(), loc)).iatt)
         if differing:
-            self._report("double", path, (kept, *differing), f"{kept.name} has the one that is read")
+            versions = [await self._version_on(child, loc) for child in (kept, *differing)]
+            self._report(
+                "double", path, (kept, *differing), "; ".join([f"{kept.name} has the one that is read", *versions])
+            )
+
+    async def _version_on(self, child: Translator, loc: Loc) -> str:
+        """What a person chooses by."""
+        iatt = (await child.lookup(self.members.own_call(), loc)).iatt
+        try:
+            when = strftime(" of %Y-%m-%d %H:%M:%S", localtime(iatt.mtime_ns // 10**9))
+        except (OverflowError, OSError):
+            when = ""
+        return f"{child.name}: {iatt.size:,} bytes{when}"
 
     # --- strays ------------------------------------------------------------------------------------------------------
 

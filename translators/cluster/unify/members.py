@@ -73,7 +73,10 @@ class Members:
         """An xattr of the namespace's root, there while `may_have_lost` is true."""
         self.few_key = f"trusted.volgraph.disks-few.{unify.name}"
         """An xattr of the namespace's root, there while `has_too_few_copies` is true."""
-        of_disks = (self.disks_key, self.disk_key, self.lost_key, self.few_key)
+        self.milestones_key = f"trusted.volgraph.disks-milestones.{unify.name}"
+        self.milestone_key = f"trusted.volgraph.disk-milestone.{unify.name}"
+        """The xattrs of the namespace's root and of a child's root that tell how far each has come."""
+        of_disks = (self.disks_key, self.disk_key, self.lost_key, self.few_key, self.milestones_key, self.milestone_key)
         self.own_keys = frozenset((self.intent_key, self.label_key, self.debt_key, *of_disks))
         """Callers can neither see nor change these."""
         self.inodes: Inodes[InodeState] = Inodes(InodeState)
@@ -89,6 +92,8 @@ class Members:
         """By child, the bytes of files that were written and flushed since the free space was asked."""
         self.last_size = 0
         """Of the file that was written and flushed last. The next one may be as long."""
+        self.change: ReplyFuture[None] = ReplyFuture()
+        """Settled by the first change after a milestone (see milestones.py)."""
         self.generation = 0
         """Grows each time that a member comes up, as it may have missed changes while it was down."""
         self.turns = 0
@@ -134,6 +139,13 @@ class Members:
     @property
     def knows_its_disks(self) -> bool:
         return self.looked == self.generation and self.all_asked and self.namespace_trusted
+
+    def take_change(self) -> bool:
+        """Was something changed since the last call?"""
+        if not self.change.settled:
+            return False
+        self.change = ReplyFuture()
+        return True
 
     def without_own(self, xdata: Xdata | None) -> Xdata | None:
         """Extended attributes, as a reply has them, without those of the unify itself."""

@@ -85,6 +85,7 @@ async def _pay_for(members: Members, folder: Gfid, gfid: Gfid, debts: dict[bytes
                     wanted = entry if entry.is_dir else merged(entry, held)
                     await child.setattr(members.own_call(), Loc(gfid), mode_and_owner(wanted))
             if not members.is_away(debt.disk):
+                members.change.resolve(None)
                 await members.namespace.unlink(members.own_call(), Loc(parent=folder, name=name))
 
 

@@ -58,6 +58,7 @@ from .known_disks import accept, forget, known_names, next_step
 from .looking import look_at_disks
 from .looking_over import Finding, LookingOver
 from .members import Members
+from .milestones import pass_milestone, pass_milestones
 from .missed import place_of_record
 from .one_place import OnePlace
 from .paying import is_at, pay
@@ -207,9 +208,11 @@ class Unify(OnePlace):
         self._scheduler.turn = self.seams.random.randrange(len(self.children))
         self._scheduler.chance.seed(self.seams.random.getrandbits(64))  # the seams ask the kernel for each number
         self.members.owner_salt = self.seams.random.getrandbits(64).to_bytes(8, "big")
+        self.tasks.start_daemon(pass_milestones(self.members))
 
     async def stop(self) -> None:
         await self.members.journal.close()
+        await pass_milestone(self.members)
 
     # --- members that come and go ------------------------------------------------------------------------------------
 
@@ -395,6 +398,7 @@ class Unify(OnePlace):
         """Run a change in a task of the graph, so that it is completed even if its caller is cancelled. With disks of
         this machine it mostly ends at once, and needs no task."""
         members = self.members
+        members.change.resolve(None)
         return members.tasks.begin(work) if members.wait_in_any_task else members.tasks.start(work)
 
     def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:

@@ -12,6 +12,7 @@ import anyio.lowlevel
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, XattropKind, fail, fan_out
 from volgraph.graph.missed import MISSED_KEY, NOTHING, Missed, copy_tag, pack
+from volgraph.translators.cluster.synced_root import synced
 
 from ..changelog import Record, milestone_keys, taken_back
 from ..locks.child_locks import InodeLock
@@ -25,7 +26,6 @@ from .foreign import ForeignDisk, foreign
 from .identities import NO_ID, REPLACED, Identity, agreeing, was_forgotten
 from .known_children import KnownChildren
 from .left_out import packed as packed_keys
-from .milestones import synced
 from .new_copies import require_known_to_all
 from .next_step import swap
 from .older_disks import OlderDisk, last_use

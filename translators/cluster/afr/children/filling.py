@@ -22,11 +22,11 @@ from contextlib import suppress
 
 from volgraph.graph import ROOT_LOC, Xdata
 from volgraph.graph.lazy_attrs import frozen
+from volgraph.translators.cluster.synced_root import synced
 
 from ..healing.report import HealReport
 from ..reads.inspecting import nothing_is_marked
 from ..replica_set import ReplicaSet
-from .milestones import synced
 
 NOT_COMPLETE = "it is not complete"
 """How the reason begins for a copy that takes no part without a complete one."""

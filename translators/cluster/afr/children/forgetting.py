@@ -16,6 +16,7 @@ from contextlib import suppress
 import anyio.lowlevel
 
 from volgraph.graph import ROOT_LOC, Gfid, Loc, XattropKind, fail
+from volgraph.translators.cluster.synced_root import synced
 
 from ..changelog import Record, milestone_keys, taken_back
 from ..locks.child_locks import InodeLock
@@ -25,7 +26,7 @@ from ..replica_set import ReplicaSet
 from .identities import Identity
 from .known_children import KnownChildren
 from .left_out import packed
-from .milestones import NUMBER, synced
+from .milestones import NUMBER
 
 
 def require_forgettable(afr: ReplicaSet, known: KnownChildren, name: str) -> int:

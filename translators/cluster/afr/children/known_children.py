@@ -41,6 +41,7 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph.keys import SUSPECT_KEY
+from volgraph.translators.cluster.synced_root import INTERNAL_PID, NEVER_SYNCED, REFUSALS
 from volgraph.translators.storage.heal_index import COUNT_KEY, COUNT_VALUE
 
 from ..changelog import milestone_keys
@@ -48,7 +49,7 @@ from ..replica_set import ReplicaSet
 from .filling import Filling
 from .identities import ID_BYTES, NO_ID, Admission, Identity, admit, agreeing
 from .left_out import Places, known_keys, packed, unpacked
-from .milestones import INTERNAL_PID, NEVER_SYNCED, REFUSALS, Milestones
+from .milestones import Milestones
 from .new_copies import questions
 from .next_step import next_step
 from .predecessors import KEPT_MAX, replaced_before

@@ -23,27 +23,19 @@ one for them. Bricks of GlusterFS have no milestones.
 
 from __future__ import annotations
 
-import errno
 import struct
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Translator, XattropKind, Xdata
-from volgraph.graph.keys import ITSELF_KEY
+from volgraph.graph import ROOT_LOC, Call, XattropKind, Xdata
 from volgraph.graph.lazy_attrs import frozen
+from volgraph.translators.cluster.synced_root import INTERNAL_PID, synced
 
 from ..on_record import keeps_record
 from ..replica_set import ReplicaSet
 from .identities import NO_ID, Identity
 from .older_disks import time_of_use
-
-INTERNAL_PID = -1
-"""The pid of calls that no application made."""
-REFUSALS = (errno.EOPNOTSUPP, errno.EPERM, errno.EACCES, errno.EROFS)
-"""With these errors a child says that it cannot store such xattrs. Then the afr works without the check."""
-NEVER_SYNCED = (*REFUSALS, errno.EINVAL)
-"""With these errors of fsyncdir a child says that it has nothing to sync."""
 
 NUMBER = struct.Struct(">Q")
 ONE_MORE = NUMBER.pack(1)
@@ -241,16 +233,3 @@ class Milestones:
             reply = await node.xattrop(Call(pid=INTERNAL_PID), ROOT_LOC, XattropKind.GET_AND_SET, values)
             before = {key: _number(reply.values.get(key)) for key in news}
             news = {key: before[key] for key in news if before[key] > news[key]}
-
-
-async def synced(node: Translator) -> None:
-    """Sync what an afr stores on a child's root. A child that never syncs anything is used all the same."""
-    call, root = Call(pid=INTERNAL_PID, xdata={ITSELF_KEY: 1}), Fd(ROOT_GFID, is_dir=True)
-    await node.opendir(call, ROOT_LOC, root)
-    try:
-        await node.fsyncdir(call, root)
-    except OSError as error:
-        if error.errno not in NEVER_SYNCED:
-            raise
-    finally:
-        node.release(root)

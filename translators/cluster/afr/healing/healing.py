@@ -41,9 +41,9 @@ from volgraph.graph.keys import GATHERED_SYNC_KEY
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.missed import MISSED_KEY, Missed, Stood, copy_tag, ours, pack
 from volgraph.graph.stamps import stamped
+from volgraph.translators.cluster.synced_root import NEVER_SYNCED
 
 from ..changelog import ZEROS, Kind, Record, about, added, one_change, one_miss, packed, taken_back
-from ..children.milestones import NEVER_SYNCED
 from ..locks.child_locks import EntryLock, InodeLock, Lock
 from ..locks.held import held
 from ..on_record import LONG, OnRecord, forget, forget_list, missed_by_copies, told_again

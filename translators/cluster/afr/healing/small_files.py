@@ -36,9 +36,9 @@ from volgraph.graph.keys import CONTENT_KEY, GATHERED_SYNC_KEY, MARKS_FIRST_KEY
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.missed import EVERY_COPY, MISSED_KEY, Missed, copy_tag, ours, pack, page_of, unpack
 from volgraph.graph.stamps import stamped
+from volgraph.translators.cluster.synced_root import NEVER_SYNCED
 
 from ..changelog import ZEROS, Kind, packed, taken_back
-from ..children.milestones import NEVER_SYNCED
 from ..locks.child_locks import InodeLock
 from ..locks.held import given
 from ..on_record import NO_RECORD

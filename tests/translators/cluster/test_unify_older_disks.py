@@ -1,0 +1,204 @@
+"""A disk or a namespace that is an older state of itself is not used, and neither is a second copy of one mirror."""
+
+from __future__ import annotations
+
+import errno
+import shutil
+import subprocess
+from pathlib import Path
+
+import anyio
+import pytest
+
+import volgraph
+from tests.translators.cluster.unify_bench import Disks, Plan, error_of, unified
+from volgraph.healing.decisions import accept
+from volgraph.healing.unified import look_over
+from volgraph.testing.time.loop import run
+from volgraph.translators import Afr, Posix, Unify
+from volgraph.translators.cluster.unify.milestones import FIRST_SECONDS
+
+
+def brick(folder: Path, name: str) -> Posix:
+    (folder / name).mkdir(exist_ok=True)
+    return Posix(name, directory=str(folder / name))
+
+
+def pool(folder: Path, *children: str | Afr) -> Unify:
+    """`*.a` goes to the first child, `*.b` to the second."""
+    disks = [brick(folder, each) if isinstance(each, str) else each for each in children or "ab"]
+    cases = f"*.a:{disks[0].name};*.b:{disks[1].name}"
+    return Unify("pool", disks, namespace=brick(folder, "names"), scheduler="switch", cases=cases)
+
+
+def mirror(folder: Path, names: str) -> Afr:
+    return Afr("mirror", [brick(folder, name) for name in names])
+
+
+async def write(spec: Unify | Afr, **files: bytes) -> None:
+    async with volgraph.open(spec) as vol:
+        for name, data in files.items():
+            await vol.write_bytes(name.replace("_", "."), data)
+
+
+async def adopt(spec: Unify) -> None:
+    async with volgraph.open(spec) as vol:
+        await look_over(vol.graph, adopt=True)
+
+
+def backup(folder: Path, name: str) -> None:
+    subprocess.run(["cp", "-a", folder / name, folder / "other"], check=True)
+
+
+def swap(folder: Path, name: str) -> None:
+    for old, new in ((name, "between"), ("other", name), ("between", "other")):
+        (folder / old).rename(folder / new)
+
+
+async def assert_namespace_is_refused(spec: Unify) -> None:
+    async with volgraph.open(spec) as vol:
+        for attempt in (vol.listdir("/"), vol.write_bytes("new.a", b""), look_over(vol.graph, adopt=True)):
+            assert await error_of(attempt) == errno.EIO
+        health = await vol.health()
+        assert "the namespace is older than the disks" in health.sentence
+        assert [each.line for each in health.commands if "--adopt" in each.line]
+
+
+@pytest.mark.anyio
+async def test_a_disk_from_a_backup_is_not_read_until_a_person_accepts_it(tmp_path: Path) -> None:
+    await write(pool(tmp_path), x_a=b"a", x_b=b"old")
+    backup(tmp_path, "b")
+    await write(pool(tmp_path), x_b=b"new")
+    swap(tmp_path, "b")
+    async with volgraph.open(pool(tmp_path)) as vol:
+        assert await error_of(vol.read_bytes("x.b")) == errno.ENOTCONN
+        await vol.write_bytes("x.a", b"goes on")
+        assert "heal --accept b" in (await vol.health()).commands[0].line
+
+    swap(tmp_path, "b")
+    async with volgraph.open(pool(tmp_path)) as vol:
+        assert (await vol.read_bytes("x.b"), (await vol.health()).verdict) == (b"new", "healthy")
+
+    swap(tmp_path, "b")
+    async with volgraph.open(pool(tmp_path)) as vol:
+        await accept(vol.graph, "b")
+        assert "files may be lost" in (await vol.health()).sentence
+    async with volgraph.open(pool(tmp_path)) as vol:
+        assert await vol.read_bytes("x.b") == b"old"
+
+
+@pytest.mark.anyio
+async def test_a_namespace_from_a_backup_is_refused_and_can_be_built_anew(tmp_path: Path) -> None:
+    await write(pool(tmp_path), x_a=b"a")
+    backup(tmp_path, "names")
+    await write(pool(tmp_path), x_b=b"b")
+    swap(tmp_path, "names")
+    await assert_namespace_is_refused(pool(tmp_path))
+
+    shutil.rmtree(tmp_path / "names")
+    await adopt(pool(tmp_path))
+    async with volgraph.open(pool(tmp_path)) as vol:
+        assert sorted(await vol.listdir("/")) == ["x.a", "x.b"]
+
+
+@pytest.mark.anyio
+async def test_an_old_namespace_that_a_person_has_emptied_is_built_anew(tmp_path: Path) -> None:
+    await write(pool(tmp_path), x_a=b"a")
+    backup(tmp_path, "names")
+    await write(pool(tmp_path), x_b=b"b")
+    swap(tmp_path, "names")
+    (tmp_path / "names" / "x.a").unlink()
+    await adopt(pool(tmp_path))
+    async with volgraph.open(pool(tmp_path)) as vol:
+        assert (sorted(await vol.listdir("/")), (await vol.health()).verdict) == (["x.a", "x.b"], "healthy")
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("mirrored", [False, True])
+async def test_a_lost_namespace_that_turns_up_again_removes_nothing(tmp_path: Path, mirrored: bool) -> None:
+    def spec() -> Unify:
+        return pool(tmp_path, *(mirror(tmp_path, "ac") if mirrored else "a", "b"))
+
+    await write(spec(), x_a=b"a", x_b=b"b")
+    (tmp_path / "b").rename(tmp_path / "unplugged")
+    async with volgraph.open(spec()) as vol:
+        await vol.unlink("x.b")
+    shutil.rmtree(tmp_path / "b")
+    (tmp_path / "unplugged").rename(tmp_path / "b")
+    (tmp_path / "names").rename(tmp_path / "other")
+    await adopt(spec())
+    await write(spec(), x_b=b"new work")
+
+    swap(tmp_path, "names")
+    await assert_namespace_is_refused(spec())
+    swap(tmp_path, "names")
+    async with volgraph.open(spec()) as vol:
+        assert await vol.read_bytes("x.b") == b"new work"
+
+
+@pytest.mark.anyio
+async def test_a_backup_of_all_disks_is_a_whole_volume(tmp_path: Path) -> None:
+    (tmp_path / "now").mkdir()
+    await write(pool(tmp_path / "now"), x_b=b"old")
+    backup(tmp_path, "now")
+    await write(pool(tmp_path / "now"), x_b=b"new")
+    async with volgraph.open(pool(tmp_path / "other")) as vol:
+        assert (await vol.read_bytes("x.b"), (await vol.health()).verdict) == (b"old", "healthy")
+
+
+@pytest.mark.anyio
+async def test_a_disk_of_a_volume_that_has_come_further_can_be_added(tmp_path: Path) -> None:
+    (tmp_path / "far").mkdir()
+    for _ in range(3):
+        await write(pool(tmp_path / "far"), y_b=b"far")
+    await write(pool(tmp_path), x_a=b"a")
+    (tmp_path / "far" / "b").rename(tmp_path / "c")
+    for _ in range(2):
+        async with volgraph.open(pool(tmp_path, *"abc")) as vol:
+            assert (await vol.read_bytes("x.a"), (await vol.health()).verdict) == (b"a", "healthy")
+
+
+@pytest.mark.anyio
+async def test_two_copies_of_a_mirror_are_not_adopted_as_two_disks(tmp_path: Path) -> None:
+    await write(mirror(tmp_path, "ab"), photo=b"twice")
+    async with volgraph.open(pool(tmp_path, *"abc")) as vol:
+        with pytest.raises(OSError, match=r"b is kept out: it is a copy of the same mirror as a \(make that mirror"):
+            await look_over(vol.graph, adopt=True)
+        assert await error_of(accept(vol.graph, "b")) == errno.EINVAL
+        assert await error_of(vol.listdir("/")) == errno.EIO
+    async with volgraph.open(mirror(tmp_path, "ab")) as vol:
+        assert (await vol.heal(verify=True)).clean
+
+    await adopt(pool(tmp_path, mirror(tmp_path, "ab"), "c"))
+    assert [(tmp_path / name / "photo").read_bytes() for name in "ab"] == [b"twice"] * 2
+
+
+@pytest.mark.anyio
+async def test_the_second_copy_is_kept_out_if_it_is_added_later(tmp_path: Path) -> None:
+    await write(mirror(tmp_path, "ab"), photo=b"twice")
+    await adopt(pool(tmp_path, "b", "c"))
+    async with volgraph.open(pool(tmp_path, *"abc")) as vol:
+        await look_over(vol.graph)
+        assert "part a is kept out: it is a copy of the same mirror as b" in (await vol.health()).sentence
+    assert [(tmp_path / name / "photo").read_bytes() for name in "ab"] == [b"twice"] * 2
+
+
+@pytest.mark.parametrize("fate", ["die", "refuse", "lose", "down"])
+def test_a_milestone_that_is_cut_off_makes_nothing_look_old(fate: str) -> None:
+    async def cut_at(at: int) -> bool:
+        disks, plan = Disks.blank(2), Plan(fate=fate, armed=False)
+        async with unified(disks=disks) as bench:
+            await bench.write("first", b"")
+        async with unified(disks=disks, plan=plan) as bench:
+            await bench.write("second", b"")
+            plan.at, plan.armed = at, True
+            await anyio.sleep(FIRST_SECONDS + 1)
+            plan.armed = False
+        async with unified(disks=disks) as bench:
+            assert (sorted(await bench.entries()), bench.top.kept_out) == (["first", "second"], {})
+        return len(plan.seen) > at
+
+    at = 0
+    while run(lambda at=at: cut_at(at), 1).value:  # type: ignore[misc]
+        at += 1
+    assert at > 10
