@@ -69,6 +69,9 @@ class Stood:
     mtime_ns: int = 0
     changed: tuple[int, int] | None = None
     """The size and the time that the file has if the copy did not miss the change after all: its answer was lost."""
+    others: tuple[Stood, ...] = attrs.field(default=(), eq=False)
+    """What other witnesses have on record. One that was away while the copy was healed still has an earlier state, and
+    nothing tells which witness that is. These are not stored."""
 
     @classmethod
     def of(cls, iatt: Iatt) -> Stood:
@@ -77,6 +80,20 @@ class Stood:
     def or_changed_to(self, iatt: Iatt) -> Stood:
         """The same for a copy that may have the change: then it holds this."""
         return attrs.evolve(self, changed=(iatt.size, iatt.mtime_ns))
+
+    def joined(self, other: Stood) -> Stood:
+        """What two witnesses say. The work of the volume itself comes first, and then an object before none."""
+        if other == self:
+            return self
+        first, second = (other, self) if other.is_ours or self == NOTHING else (self, other)
+        if first.gfid == second.gfid and min(first.size, second.size) >= 0 and first.changed is None:
+            first = attrs.evolve(first, changed=(second.size, second.mtime_ns))  # this much can be stored
+        return attrs.evolve(first, others=(*first.others, *second.each))
+
+    @property
+    def each(self) -> tuple[Stood, ...]:
+        """What each witness says."""
+        return (attrs.evolve(self, others=()), *self.others) if self.others else (self,)
 
     @property
     def states(self) -> list[tuple[int, int]]:
@@ -97,6 +114,8 @@ class Stood:
             return iatt.is_dir
         if self.size == _EMPTY:
             return iatt.size == 0
+        if iatt.is_symlink:  # nobody can edit one
+            return True
         return any(
             iatt.size == size and abs(iatt.mtime_ns - ahead_ns - mtime_ns) <= CLOCKS_DIFFER_NS
             for size, mtime_ns in self.states

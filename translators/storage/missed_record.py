@@ -12,6 +12,7 @@ from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property
+from itertools import islice
 from typing import TypeAlias
 
 import attrs
@@ -58,6 +59,8 @@ FORGOTTEN_AT_ONCE = 2000
 FILES_FORGOTTEN_AT_ONCE = 200
 GONE_MAX = 1000
 """Removed objects that are remembered until the caller says which copies have missed the removal."""
+NAMED_MAX = 20_000
+"""Files that are remembered because a copy has them under an old name."""
 
 
 class MissedRecord(ABC):
@@ -65,6 +68,9 @@ class MissedRecord(ABC):
 
     _listing: tuple[Gfid, list[bytes]] | None = None
     """The object that was read last, and its names in their order: a long record is read in many pages."""
+
+    _named: dict[Gfid, set[str]] | None = None
+    """By file, the copies of which an entry for a name says that they have it there. None: not read yet."""
 
     @cached_property
     def _gone(self) -> dict[Gfid, None]:
@@ -76,6 +82,10 @@ class MissedRecord(ABC):
     @abstractmethod
     def files(self) -> list[Gfid]:
         """The files whose earlier contents are on record."""
+
+    @abstractmethod
+    def directories(self) -> list[Gfid]:
+        """The directories of which names are on record."""
 
     @abstractmethod
     def _names(self, gfid: Gfid) -> Iterable[bytes]: ...
@@ -109,6 +119,7 @@ class MissedRecord(ABC):
         without its entries."""
         if XATTROP in map(index_of, wanted):
             if not blaming:  # every copy was healed
+                self._named = {}
                 for file in self.files()[:FILES_FORGOTTEN_AT_ONCE]:
                     self._drop(file, b"")
             self.drop_leftovers(gfid, stored, wanted)
@@ -148,6 +159,8 @@ class MissedRecord(ABC):
             if not _is_sound(entry):
                 continue
             with _if_there_is_room():
+                if entry.name:
+                    self._note_named(entry.copy, entry.stood)
                 parts = self._parts(gfid, entry.name)
                 known = parts.get(entry.copy, parts.get(EVERY_COPY))
                 if known is not None and entry.stood.gfid in self._gone:
@@ -162,7 +175,8 @@ class MissedRecord(ABC):
         at last is recorded with the object itself."""
         gfid = removed.stood.gfid
         known = self._parts(gfid, b"")
-        self._replace(gfid, b"", known, {**known, removed.copy: removed.stood})
+        last = known.get(removed.copy, removed.stood).joined(removed.stood)
+        self._replace(gfid, b"", known, {**known, removed.copy: last.each[0]})
 
     def drop_leftovers(self, gfid: Gfid, stored: Mapping[str, bytes], wanted: Mapping[str, bytes]) -> None:
         """Called before counters change from `stored` to `wanted`. When the blame of a copy begins or ends, its old
@@ -197,13 +211,39 @@ class MissedRecord(ABC):
         self._listing = None
         return True
 
-    def removed(self, gfid: Gfid) -> None:
+    def removed(self, gfid: Gfid, last: Iatt | None = None) -> None:
         """The last name of an object was removed: forget what its contents were. The entries for names in a directory
-        stay until all copies have removed them."""
-        self._drop(gfid, b"")
+        stay until all copies have removed them.
+
+        A copy that has missed a move of the file still has it under the old name, and may have taken changes of it
+        since. For such copies the `last` state stays on record. Otherwise they would seem edited by a person, and the
+        file would come back from there."""
+        if last is not None and not last.is_dir and (copies := self._under_old_name(gfid)):
+            known = self._parts(gfid, b"")
+            with _if_there_is_room():
+                self._replace(gfid, b"", known, {copy: known.get(copy, Stood.of(last)) for copy in copies})
+        else:
+            self._drop(gfid, b"")
         self._gone[gfid] = None
         if len(self._gone) > GONE_MAX:
             del self._gone[next(iter(self._gone))]
+
+    def _under_old_name(self, gfid: Gfid) -> Collection[str]:
+        """The copies that have this file at a name which the volume has changed."""
+        if self._named is None:  # the first removal since the brick was opened
+            self._named = {}
+            names = ((each, name) for each in self.directories() for name in self._names(each) if name)
+            for directory, name in islice(names, NAMED_MAX):
+                for copy, stood in self._parts(directory, name).items():
+                    self._note_named(copy, stood)
+        return self._named.pop(gfid, ())
+
+    def _note_named(self, copy: str, stood: Stood) -> None:
+        if self._named is None or stood.gfid == NULL_GFID or stood.is_directory or stood.gfid in self._gone:
+            return
+        self._named[stood.gfid] = {copy, *self._named.pop(stood.gfid, ())}
+        if len(self._named) > NAMED_MAX:
+            del self._named[next(iter(self._named))]
 
     def _replace(self, gfid: Gfid, name: bytes, old: Parts, new: Parts) -> None:
         if not old and self._listing is not None and self._listing[0] == gfid:

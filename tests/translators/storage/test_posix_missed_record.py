@@ -108,6 +108,11 @@ async def test_what_a_crash_has_left_of_the_record_is_swept_away(tmp_path: Path,
     killed(tmp_path)
     async with running(tmp_path, mode) as hand:
         await until(lambda: hand.brick.brick.owner.swept)
+        assert len(os.listdir(contents)) == 2  # the copy that is behind may have the file under an old name
+        await hand.brick.removexattr(Call(), Loc(files[0]), KEY_B)
+    killed(tmp_path)
+    async with running(tmp_path, mode) as hand:
+        await until(lambda: hand.brick.brick.owner.swept)
         assert os.listdir(contents) == [files[0].text]
         assert os.listdir(tmp_path / ".glusterfs/volgraph.new") == []
 

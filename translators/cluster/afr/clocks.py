@@ -29,6 +29,12 @@ class Clocks:
     async def is_still(self, child: int, iatt: Iatt, stood: Stood) -> bool:
         """True if the copy still holds exactly what the record says, or on a suspect an earlier state of it. The
         recorded time may be from another copy's clock."""
+        for each in stood.each:
+            if await self._is_still(child, iatt, each):
+                return True
+        return False
+
+    async def _is_still(self, child: int, iatt: Iatt, stood: Stood) -> bool:
         if self._suspects.holds(child, iatt, stood):
             return True
         sized = iatt.size in [size for size, _ in stood.states] or child in self._suspects.children

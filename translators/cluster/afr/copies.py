@@ -42,6 +42,8 @@ class InodeState:
     """The copies that have only a part of the file."""
     missed_removal: frozenset[int] = NOBODY
     """The copies that have missed that this client removed or replaced a name of the object."""
+    split: bool = False
+    """Of a directory: each copy has missed names that another one has."""
     changed_at: int = 0
     """The value of `Copies.moment` when this client last learnt that a copy missed a change, or may have missed one."""
 
@@ -51,6 +53,7 @@ class InodeState:
             return False
         self.readable, self.incomplete = inspection.readable, inspection.incomplete
         self.stand_ins, self.witnesses = inspection.stand_ins, inspection.witnesses
+        self.split = inspection.split
         # If a change is under way, perhaps by another client, a copy may be blamed as soon as it ends.
         self.generation = NO_GENERATION if inspection.changing else inspection.generation
         return True
@@ -58,7 +61,7 @@ class InodeState:
     def learn_that_all_are_good(self, generation: int, moment: int, copies: frozenset[int]) -> None:
         """The same for an inspection that has found no mark, and all of these copies alike."""
         if self.changed_at <= moment:
-            self.generation, self.readable = generation, copies
+            self.generation, self.readable, self.split = generation, copies, False
             self.stand_ins = self.witnesses = self.incomplete = NOBODY
 
 

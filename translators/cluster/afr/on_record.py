@@ -52,8 +52,7 @@ About: TypeAlias = tuple[Missed, Sequence[int]]
 
 
 async def missed_by_copies(afr: ReplicaSet, call: Call, gfid: Gfid) -> OnRecord:
-    """The record of one object, joined from all children that are up. Two children may have an entry about the same
-    name and copy. Both are about the same change. An entry that says "our own work" wins; otherwise the first."""
+    """The record of one object, joined from all children that are up."""
     return _joined(await _told(afr, call, gfid, read_record))
 
 
@@ -67,8 +66,7 @@ def _joined(told: Sequence[About]) -> OnRecord:
     for entry, children in told:
         for child in children:
             parts = found.setdefault(entry.name, {})
-            if child not in parts or entry.stood.is_ours:
-                parts[child] = entry.stood
+            parts[child] = parts.get(child, entry.stood).joined(entry.stood)
     return found
 
 
@@ -95,10 +93,7 @@ async def missed_at(afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes) -> Map
     async def read(node: Translator, call: Call, gfid: Gfid) -> list[Missed]:
         return [entry for entry in await _page(node, call, gfid, before, name) if entry.name == name]
 
-    found: dict[int, Stood] = {}
-    for entry, children in await _told(afr, call, gfid, read):
-        found = {**dict.fromkeys(children, entry.stood), **found}
-    return found
+    return _joined(await _told(afr, call, gfid, read)).get(name, {})
 
 
 async def is_what_it_missed(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stood) -> bool:
@@ -112,8 +107,14 @@ async def is_what_it_missed(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stoo
     at_last = (await missed_by_copies(afr, afr.copies.own_call(), iatt.gfid)).get(b"", {}).get(child)
     if at_last is not None and await afr.clocks.is_still(child, iatt, at_last):
         return True
-    is_on_record = at_last is not None or iatt.gfid == stood.gfid
+    is_on_record = at_last is not None or any(iatt.gfid == each.gfid for each in stood.each)
     return iatt.is_file and is_on_record and await _was_made_whole(afr, child, iatt.gfid)
+
+
+async def was_removed(afr: ReplicaSet, child: int, iatt: Iatt) -> bool:
+    """For a file that no other copy has: does this copy hold what the record says it held when the file was removed?"""
+    at_last = (await missed_by_copies(afr, afr.copies.own_call(), iatt.gfid)).get(b"", {}).get(child)
+    return at_last is not None and at_last != UNKNOWN and await afr.clocks.is_still(child, iatt, at_last)
 
 
 async def _was_made_whole(afr: ReplicaSet, child: int, gfid: Gfid) -> bool:

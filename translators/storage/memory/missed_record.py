@@ -16,6 +16,9 @@ class RecordInMemory(MissedRecord):
     def files(self) -> list[Gfid]:
         return [gfid for gfid, names in self._kept.items() if b"" in names]
 
+    def directories(self) -> list[Gfid]:
+        return [gfid for gfid, names in self._kept.items() if any(names)]
+
     def _names(self, gfid: Gfid) -> Iterable[bytes]:
         return list(self._kept.get(gfid, ()))
 

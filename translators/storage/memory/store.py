@@ -115,7 +115,7 @@ class MemoryStore:
             self.unlinked[inode.gfid] = inode
             for index in self.index.values():
                 index.pop(inode.gfid, None)
-            self.missed.removed(inode.gfid)
+            self.missed.removed(inode.gfid, inode.iatt)
             self.last_equal.removed(inode.gfid)
             self.free(inode)
 

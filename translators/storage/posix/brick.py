@@ -374,7 +374,7 @@ class Brick:
 
     def _clean_up(self, gfid: Gfid, found: Found) -> None:
         self.index.drop(INDEXES, gfid)
-        self.missed.removed(gfid)
+        self.missed.removed(gfid, found.iatt)
         if found.is_dir:
             self.directories.drop(gfid)
             self.handles.remove(gfid)

@@ -54,6 +54,9 @@ class RecordOnDisk(MissedRecord):
     def files(self) -> list[Gfid]:
         return list(self._files)
 
+    def directories(self) -> list[Gfid]:
+        return list(self._directories)
+
     def _listed(self, folder: bytes) -> list[bytes]:
         try:
             fd = self.disk.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=self.fd)

@@ -7,7 +7,7 @@ that a name still leads to. The sweep repairs the rest, and the heal index:
 - a handle without an object, or of an object without a name, is removed, together with its sidecar row;
 - an object that the sidecar does not know gets back the gfid that its handle says;
 - an object that bears marks and is not in the heal index is listed there;
-- the record of a file's earlier contents is dropped if the file is gone.
+- the record of a file's earlier contents is dropped if the file is gone, once no copy is behind.
 
 The sweep runs while the brick is in use, a few handles at a time. If the brick ends earlier, the next start repeats it.
 """
@@ -21,7 +21,7 @@ from contextlib import contextmanager, suppress
 
 from volgraph.graph import ROOT_GFID, Gfid
 
-from ..heal_index import INDEXES
+from ..heal_index import INDEXES, XATTROP
 from .brick import Brick
 from .handles import DEPTH_MAX, handle_name, is_symlink_alone
 from .places import NOWHERE, itself, where
@@ -45,7 +45,7 @@ def sweep(brick: Brick) -> Iterator[None]:
                 _check_row(brick, gfid)
         last = known[-1]
         yield
-    for gfid in brick.missed.files():
+    for gfid in () if brick.index.listed[XATTROP] else brick.missed.files():
         with suppress(PermissionError):
             _check_row(brick, gfid)
         yield

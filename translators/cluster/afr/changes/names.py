@@ -47,12 +47,13 @@ from volgraph.graph.missed import (
 )
 from volgraph.graph.whole_files import CONTENTS_KEY
 
-from ..changelog import NOBODY, Kind
+from ..changelog import NOBODY, Keys, Kind
 from ..copies import NO_GENERATION
 from ..locks.child_locks import EntryLock
-from ..reads.inspecting import readable_for
+from ..reads.inspecting import look, readable_for
 from ..reads.lookup import lookup
 from ..reads.reading import read
+from ..reads.sure_look import disagree
 from ..replica_set import ReplicaSet
 from .change import Change, carried_out_alone
 from .one_message import may_lock_and_mark
@@ -109,8 +110,11 @@ class NameChange(Change[R]):
         done: list[Any] = [outcome.reply for outcome in outcomes.values() if outcome.ok]
         if done and self.makes_object and done[0].iatt.gfid != self.call.asked("gfid-req"):
             return {}
-        if stood := _told_by_bricks(done):
+        copies = self.transaction.afr.copies
+        if stood := _told_by_bricks(copies.keys, {child: each.reply for child, each in outcomes.items() if each.ok}):
             gone = stood.get(GONE, {}).get("", NOTHING).gfid
+            if gone != NULL_GFID:  # they may have it at another name
+                copies.inodes[gone].missed_removal |= frozenset(behind)
             moved = done[0].iatt.gfid if isinstance(done[0], Renamed) else None
             self.asks = {STOOD_KEY: expecting(gone, moved)}
         if self.fop is Translator.create:
@@ -156,7 +160,7 @@ class NameChange(Change[R]):
         done: Any = self.any_reply
         if self.makes_object and not self.object_is_new:
             return  # `create` found it: no name has changed
-        stood = _told_by_bricks([self.outcome_on(child).reply for child in self.done_on])
+        stood = self._told_by(self._done_anywhere())
         if (gone := stood.get(GONE, {}).get("")) is not None:
             self.transaction.afr.copies.inodes[gone.gfid].missed_removal |= self.blame
         for loc, which in zip(self.touched, (MOVED, GONE) if isinstance(done, Renamed) else (GONE,), strict=True):
@@ -164,28 +168,48 @@ class NameChange(Change[R]):
             otherwise = NOTHING if stood or isinstance(done, Made) else UNKNOWN
             self.note(loc.parent, loc.name, told.get("", otherwise), told)
 
+    def _done_anywhere(self) -> frozenset[int]:
+        """A copy that is behind in this directory may be the one that has the latest state of the file."""
+        answered = self._outcomes if isinstance(self._outcomes, dict) else ()
+        return self.done_on | frozenset(answered) - self.blame
+
+    def _told_by(self, children: Iterable[int]) -> dict[bytes, dict[str, Stood]]:
+        replies = {child: self.outcome_on(child).reply for child in children}
+        return _told_by_bricks(self.transaction.afr.copies.keys, replies)
+
     def _with_stand_ins(self, which: bytes, told: Mapping[str, Stood]) -> Mapping[str, Stood]:
         """What stood there, by copy, if some copies of the file are to hold no bytes: the others tell its size."""
         copies = self.transaction.afr.copies
         stand_ins = copies.stand_ins(told[""].gfid) if "" in told else NOBODY
         if not stand_ins:
             return told
-        gfid, holders = told[""].gfid, self.done_on - stand_ins
-        told = _told_by_bricks([self.outcome_on(child).reply for child in sorted(holders)]).get(which, {})
+        gfid, holders = told[""].gfid, self._done_anywhere() - stand_ins
+        told = self._told_by(holders).get(which, {})
         without_bytes = {copy_tag(copies.keys.pending[child]): empty(gfid) for child in stand_ins}
         return {"": ours(gfid), **told, **without_bytes}
 
 
-def _told_by_bricks(replies: Iterable[Any]) -> dict[bytes, dict[str, Stood]]:
-    """What stood at the names before the change, by copy. The first child that can tell is believed; bricks of
-    GlusterFS cannot. The tag `""` stands for all copies that had missed nothing before."""
-    for reply in replies:
-        if reply.xdata and STOOD_KEY in reply.xdata:
-            found: dict[bytes, dict[str, Stood]] = {}
-            for entry in unpack(reply.xdata[STOOD_KEY]):
-                found.setdefault(entry.name, {})[entry.copy] = entry.stood
-            return found
-    return {}
+def _told_by_bricks(keys: Keys, replies: Mapping[int, Any]) -> dict[bytes, dict[str, Stood]]:
+    """What stood at the names before the change, by copy. The tag `""` stands for all copies that had missed nothing
+    before. So it is not taken from a child that has missed a change of the file itself: that one had old contents.
+    Bricks of GlusterFS tell nothing."""
+    told = {
+        child: [*unpack(reply.xdata[STOOD_KEY])]
+        for child, reply in sorted(replies.items())
+        if reply.xdata and STOOD_KEY in reply.xdata
+    }
+    behind = {(entry.name, entry.copy) for entries in told.values() for entry in entries}
+    found: dict[bytes, dict[str, Stood]] = {}
+    for name in {name for name, _ in behind}:
+        parts = found[name] = {}
+        for child in sorted(told, key=lambda child: (name, copy_tag(keys.pending[child])) in behind):
+            for entry in told[child]:
+                if entry.name == name:
+                    known = parts.setdefault(entry.copy, entry.stood)
+                    parts[entry.copy] = known.joined(entry.stood) if entry.copy else known
+        if "" in parts:  # a heal that the witness has not seen may have given a copy the latest state
+            parts |= {tag: parts[tag].joined(parts[""]) for tag in parts if not parts[tag].is_ours}
+    return found
 
 
 def _marked(touched: Sequence[Loc]) -> list[Gfid]:
@@ -297,6 +321,10 @@ class NameChanges:
         if first.parent == directory and self._sharing_is_on and self._transactions.may_keep(directory):
             if emptied is None:
                 shared = self._transactions.entered(directory, names) or await self._enter(call, Loc(directory), names)
+                if shared.is_split:
+                    self._transactions.leave(shared, names)
+                    await self._settle(touched)
+                    shared = await self._enter(call, Loc(directory), names)
                 change: Change[R] = NameChange(shared, *how)
                 if not self._transactions.try_at_once(shared, names, change):
                     await self._transactions.finish(shared, names, change)
@@ -306,6 +334,16 @@ class NameChanges:
             if (both := await self._enter_both(call, Loc(directory), names, emptied.gfid)) is not None:
                 return await self._remove_directory(*both, names, NameChange(both[0], *how))
         return await self._change_alone(call, touched, emptied, how)
+
+    async def _settle(self, touched: Sequence[Loc]) -> None:
+        """In a directory of which each copy has missed names, all count as good. So they have to agree about these
+        names first. Otherwise one would make the change, and another one refuse it."""
+        for loc in touched:
+            outcomes = await look(self._afr, self._afr.copies.own_call(), Loc(parent=loc.parent, name=loc.name))
+            if disagree(outcomes):
+                # A directory has one place only, so its other name has to be settled with it.
+                is_dir = any(each.value is not None and each.value.iatt.is_dir for each in outcomes.values())
+                await self._afr.healer.settle(loc.parent, b"" if is_dir else loc.name, frees=True)
 
     async def _change_alone(
         self, call: Call, touched: Sequence[Loc], emptied: Loc | None, how: Sequence[Any]
@@ -320,6 +358,7 @@ class NameChanges:
             if not may_lock_and_mark(self._afr, directories):  # else the pre-op will tell which copies are good
                 for gfid in directories:
                     await readable_for(self._afr, call, Loc(gfid))
+                await self._settle([loc for loc in touched if self._afr.copies.inodes[loc.parent].split])
             if emptied is not None:
                 await readable_for(self._afr, call, Loc(emptied.gfid))
             transaction = Transaction(self._afr, Kind.ENTRY, locks, [*map(Loc, directories)])
@@ -335,8 +374,8 @@ class NameChanges:
         at_once = not self._afr.strict_reads and not self._sharing_is_on
         if at_once and may_lock_and_mark(self._afr, (old.parent, new.parent)):
             try:
-                look = self.replaced(call, place, may_wait=False)
-                return await self._move_while_looking(call, old, new, look, spare is not None)
+                looking = self.replaced(call, place, may_wait=False)
+                return await self._move_while_looking(call, old, new, looking, spare is not None)
             except LookFirst:
                 pass
         replaced = await self.replaced(call, place)
@@ -356,7 +395,7 @@ class NameChanges:
                     raise  # the object at the new name is still the same: the caller has to look for the old one again
 
     async def _move_while_looking(
-        self, call: Call, old: Loc, new: Loc, look: Coroutine[Any, Any, Iatt | None], expects_nothing: bool
+        self, call: Call, old: Loc, new: Loc, looking: Coroutine[Any, Any, Iatt | None], expects_nothing: bool
     ) -> Renamed:
         """Lock the names and ask what stands at the new one in the same round."""
         locks, marked = [EntryLock.on(old), EntryLock.on(new)], [*map(Loc, _marked((old, new)))]
@@ -368,7 +407,7 @@ class NameChanges:
             touched=(old, new),
             old=old,
             expects_nothing=expects_nothing,
-            looking=self._afr.tasks.start(look),
+            looking=self._afr.tasks.start(looking),
         )
         try:
             done = await carried_out_alone(move)

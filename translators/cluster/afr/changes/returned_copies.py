@@ -5,6 +5,7 @@ what it held when it missed the first one:
 
 - The copy still holds that. Then the record says from now on that the volume itself writes this copy, so no later
   difference counts as the work of a person.
+- The copy holds what a good copy holds now: the same. It was healed while the copy that has the record was away.
 - The copy holds something else. Then a person has edited it. It takes no part until a heal has kept these bytes.
 
 As in every phase, a child that cannot be reached takes no further part, as it has dropped its locks; nor does one that
@@ -56,10 +57,8 @@ def look_at_returned(transaction: Announced, behind: Collection[int], made_whole
         for node in nodes:
             if transaction.afr.copies.index[node] not in tags:
                 to.wind([node], Translator.getxattr, asking, ROOT_LOC, MISSED_KEY)
-            elif isinstance(target, Fd):
-                to.wind([node], Translator.fstat, transaction.call, target)
             else:
-                to.wind([node], Translator.stat, transaction.call, target)
+                _ask_for_attributes(transaction, to, [node])
 
     outcomes = yield transaction.phase("look", transaction.live, ask)
     _leave(transaction, {child: each for child, each in outcomes.items() if each.errno == errno.ENOTCONN}, behind)
@@ -67,21 +66,33 @@ def look_at_returned(transaction: Announced, behind: Collection[int], made_whole
     stood: dict[str, Stood] = {}  # by copy, what it held when it missed its first change
     for witness in sorted(witnesses):
         for entry in unpack(outcomes[witness].reply.values.get(MISSED_KEY)):
-            if not entry.name and (entry.stood.is_ours or entry.copy not in stood):
-                stood[entry.copy] = entry.stood
-    unchanged = list[str]()
-    for child, tag in tags.items():
-        if (
-            tag in stood and not stood[tag].is_ours and child in outcomes
-        ):  # ours: an earlier transaction has compared it
-            holds = transaction.afr.suspects.holds
-            if outcomes[child].ok and (child in made_whole or holds(child, outcomes[child].reply.iatt, stood[tag])):
-                unchanged.append(tag)
-            else:
-                transaction.live.discard(child)
+            if not entry.name:
+                stood[entry.copy] = stood.get(entry.copy, entry.stood).joined(entry.stood)
+    holds = transaction.afr.suspects.holds
+    # An earlier transaction has compared a copy that is ours.
+    compared = [child for child, tag in tags.items() if tag in stood and not stood[tag].is_ours and child in outcomes]
+    iatts = {child: outcomes[child].reply.iatt for child in compared if outcomes[child].ok}
+    differing = [
+        child
+        for child, iatt in iatts.items()
+        if child not in made_whole and not any(holds(child, iatt, each) for each in stood[tags[child]].each)
+    ]
+    if differing and len(transaction.afr.copies.keys.pending) > 2:
+        now = yield transaction.phase("look", witnesses, partial(_ask_for_attributes, transaction))
+        present = [Stood.of(each.reply.iatt) for each in now.values() if each.ok]
+        differing = [child for child in differing if not any(each.is_still(iatts[child]) for each in present)]
+    transaction.live -= {child for child in compared if child in differing or child not in iatts}
+    unchanged = [tags[child] for child in iatts if child not in differing]
     if unchanged:
         recorded = yield from _record_as_ours(transaction, witnesses, unchanged)
         _leave(transaction, {child: each for child, each in recorded.items() if not each.ok}, behind)
+
+
+def _ask_for_attributes(transaction: Announced, to: Answers[Any], nodes: Sequence[Translator]) -> None:
+    if isinstance(target := transaction.marked[0], Fd):
+        to.wind(nodes, Translator.fstat, transaction.call, target)
+    else:
+        to.wind(nodes, Translator.stat, transaction.call, target)
 
 
 def _leave(transaction: Announced, failed: Outcomes, behind: Collection[int]) -> None:

@@ -107,6 +107,8 @@ class Transaction:
     that object."""
     stand_ins: frozenset[int] = attrs.field(init=False, default=NOBODY)
     """For the bytes of a file: the copies that are to hold none. They get no change, and count as witnesses."""
+    is_split: bool = attrs.field(init=False, default=False)
+    """For names: each copy that takes part has missed some."""
     _asked: bool = attrs.field(init=False, default=False)
     """A child has answered the pre-op."""
     _not_found: dict[int, Loc | Fd] = attrs.field(init=False, factory=dict)
@@ -193,7 +195,7 @@ class Transaction:
             yield from self._post_op(self.marked)
             return False
         if self.kind is Kind.ENTRY:
-            self.behind = frozenset(self.live - self.good)
+            self.behind, self.is_split = frozenset(self.live - self.good), not self._unblamed
         return True
 
     def begin_in_one_message(self) -> Phases[bool]:

@@ -741,10 +741,10 @@ class Crawler:
                 report.healed.append(item)
                 told(item)
 
-    async def settle(self, directory: Gfid, name: bytes) -> bool:
+    async def settle(self, directory: Gfid, name: bytes, frees: bool = False) -> bool:
         """Heal one name of a directory while a caller waits; an empty `name` means all of them. It is needed if copies
         have different objects there, or if too few copies have the name. Contents follow in the background. False: it
-        cannot be done now."""
+        cannot be done now. `frees`: the caller is about to change the name."""
         healing, found = Healing(self.afr, directory, self.afr.copies.own_call()), list[Gfid]()
         try:
             with self._faults.as_errors(directory):
@@ -752,9 +752,9 @@ class Crawler:
                 async with healing.holding(Kind.ENTRY, waits=True):
                     await healing.inspect()
                     healing.require_all()
-                    return await heal_one_name(healing, name, found.append)
+                    return await heal_one_name(healing, name, found.append, frees)
         except CameOrWent:
-            return await self.settle(directory, name)
+            return await self.settle(directory, name, frees)
         except (OSError, NotNow, SplitBrain):
             return False
         finally:

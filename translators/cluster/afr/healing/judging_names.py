@@ -66,14 +66,17 @@ class Judge:
     - A `silent` copy may have lost any change."""
     silent: frozenset[int] = attrs.field(init=False)
     """The copies that lost their power, and say nothing about the names here (see `Suspects.silent`)."""
-    _stood: Mapping[tuple[int, Gfid], Stood] = attrs.field(init=False)
+    _stood: dict[tuple[int, Gfid], Stood] = attrs.field(init=False)
     """By copy and object: what is on record of it, at any name."""
 
     def __attrs_post_init__(self) -> None:
         named = {child for parts in self.missed.values() for child in parts}
         self.silent = self.healing.afr.suspects.silent(self.healing.copies) - self.sources
         self.named = frozenset(named - self.healing.afr.copies.unfilled - self.silent)
-        self._stood = {(child, stood.gfid): stood for parts in self.missed.values() for child, stood in parts.items()}
+        self._stood = {}
+        for child, stood in (part for parts in self.missed.values() for part in parts.items()):
+            for each in stood.each:
+                self._stood[child, each.gfid] = self._stood.get((child, each.gfid), each).joined(each)
 
     def outdated(self, name: bytes, child: int) -> bool:
         """Has the volume changed this name while the copy was away? If nothing tells which names a blamed copy has
@@ -190,6 +193,8 @@ class Judge:
                 continue
             if policy.source == names[source].name:
                 return True
+            if await self._has_at(source, name, gfid) or await self._has_at_old_name(source, gfid):
+                continue
             missed_here = self.missed.get(name, {}).get(source, LACKED) != LACKED
             missed_there = (child, gfid) in self._stood
             if not missed_there and self.healing.run.searches_places:
@@ -204,6 +209,19 @@ class Judge:
             if (there, other.ctime_ns, -source) > (here, iatt.ctime_ns, -child):
                 return True
         return False
+
+    async def _has_at_old_name(self, child: int, gfid: Gfid) -> bool:
+        """Does the copy have the directory at a name here from which the volume has moved it?"""
+        for name, parts in self.missed.items() if (child, gfid) in self._stood else ():
+            is_old = child in parts and any(each.gfid == gfid for each in parts[child].each)
+            if is_old and await self._has_at(child, name, gfid):
+                return True
+        return False
+
+    async def _has_at(self, child: int, name: bytes, gfid: Gfid) -> bool:
+        place = Loc(parent=self.healing.gfid, name=name)
+        found = (await self.healing.on_each([child], Translator.lookup, self.healing.call, place))[child].value
+        return found is not None and found.iatt.gfid == gfid
 
     async def _missed_move_to_place_on(self, source: int, gfid: Gfid, child: int) -> bool:
         """Did the volume put the directory where `source` has it, while `child` was away?"""

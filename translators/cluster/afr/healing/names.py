@@ -79,9 +79,11 @@ async def heal_names(healing: Healing, found: Callable[[Gfid], None]) -> bool:
     return names.changed or not names.damaged
 
 
-async def heal_one_name(healing: Healing, name: bytes, found: Callable[[Gfid], None]) -> bool:
-    """Heal one name (empty: all of them) while a caller waits. Returns whether there was anything to heal."""
+async def heal_one_name(healing: Healing, name: bytes, found: Callable[[Gfid], None], frees: bool = False) -> bool:
+    """Heal one name (empty: all of them) while a caller waits. Returns whether there was anything to heal. `frees`: see
+    `Names.frees_names`."""
     names = await _names_of(healing, found)
+    names.frees_names = frees
     await names.read(name)
     await names.heal()
     if names.split and not healing.marked(Kind.ENTRY):
@@ -123,6 +125,8 @@ class Names:
     """What the other children have at these names."""
     left: set[tuple[bytes, int]] = attrs.field(init=False, factory=set)
     """Those names, with the child, that are not damaged themselves (see `_leave`)."""
+    frees_names: bool = attrs.field(init=False, default=False)
+    """What belongs elsewhere is hidden at once, as a caller is about to use the name."""
     changed: bool = attrs.field(init=False, default=False)
     _steps: int = attrs.field(init=False, default=0)
 
@@ -306,7 +310,7 @@ class Names:
             self.holders[name][child] = decision.iatt
             return
         else:
-            await self.places.take_away(child, name, there, needed=decision.iatt is not None)
+            await self.places.take_away(child, name, there, needed=self.frees_names or decision.iatt is not None)
         del self.holders[name][child]
         self.changed = True
 

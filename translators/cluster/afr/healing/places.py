@@ -20,7 +20,7 @@ from volgraph.graph.stamps import Stamp, stamped
 from volgraph.translators.cluster.file_names import cut
 
 from ..changelog import Kind, packed
-from ..on_record import forget, forget_list
+from ..on_record import forget, forget_list, was_removed
 from ..reads.inspecting import ABSENT
 from ..reads.listing import ASIDE, entries_of, list_directory
 from ..verdict import contents_of, naming_full_copy
@@ -187,10 +187,11 @@ class Places:
 
     async def bring_back(self, child: int, name: bytes, iatt: Iatt) -> bytes:
         """Give an object that a heal has hidden a name that people see, if no other copy shows it. Returns its name.
-        Two things stay hidden, and are removed then:
+        Three things stay hidden, and are removed then:
 
         - an empty directory;
-        - a file that this very heal has hidden. Another copy had it until now, so a client has just removed it.
+        - a file that this very heal has hidden. Another copy had it until now, so a client has just removed it;
+        - a file that the volume has removed since, as the record of the file tells.
         """
         healing, others = self.healing, [other for other in self.healing.members if other != child]
         hidden = {other for other in others if self._hides(other, iatt.gfid)}
@@ -199,7 +200,7 @@ class Places:
         if iatt.is_dir:
             empty = not await entries_of(healing.child(child), healing.call, iatt.gfid)
         else:
-            empty = self._hides(child, iatt.gfid)
+            empty = self._hides(child, iatt.gfid) or await was_removed(healing.afr, child, iatt)
         if empty and not hidden:
             return name
         healing.strays.pop((child, iatt.gfid), None)

@@ -16,16 +16,19 @@ from ..replica_set import ReplicaSet
 
 
 async def left_with_a_name(afr: ReplicaSet, target: Loc | Fd) -> frozenset[int]:
-    """The copies that still have this open file under a name, although it is removed on the others. Empty if the others
-    are no quorum. From now on these copies do not count as good."""
+    """The copies that still have this open file under a name, although it is removed on the others. From now on they do
+    not count as good, even if the others are no quorum then."""
     state = afr.copies.inodes.known(target.gfid)
     if state is None or not isinstance(target, Fd) or state.missed_removal.isdisjoint(afr.copies.up):
         return NOBODY
-    others = frozenset(afr.copies.up - state.missed_removal)
-    if afr.copies.quorum.met(others) and (good := others & state.readable):
+    others, is_removed = frozenset(afr.copies.up - state.missed_removal), False
+    for child in sorted(others):  # one that was away when the file was opened does not have it any more
         with suppress(OSError):
-            found = await afr.laggards.ask_one(min(good), lambda child: child.fstat(Call(pid=-1), target), good)
-            if not found.iatt.nlink:
-                state.readable -= state.missed_removal
-                return state.missed_removal
-    return NOBODY
+            found = await afr.laggards.ask_one(child, lambda node: node.fstat(Call(pid=-1), target), others)
+            if found.iatt.nlink:
+                return NOBODY
+            is_removed = True
+    if not is_removed:
+        return NOBODY
+    state.readable -= state.missed_removal
+    return state.missed_removal

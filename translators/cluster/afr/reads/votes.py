@@ -36,11 +36,13 @@ async def votes_that_count(
     """
     voters = parent.readable or none_is_good(afr, loc.parent)
     votes = {child: outcomes[child] for child in voters if child in outcomes}
+    if parent.split:
+        votes = await _without_outdated(afr, loc, votes) or votes
     found = {child: outcome.value.iatt for child, outcome in votes.items() if outcome.value is not None}
     if parent.changing and found and disagree(votes):
         return await _votes_after_unknown_outcome(afr, call, loc, votes, found, parent.split)
     if not found or parent.split:
-        votes = await _votes_on_record(afr, call, loc, outcomes) or votes
+        votes = await _votes_on_record(afr, loc, outcomes) or votes
     elif not parent.changing:
         gfids = {iatt.gfid for iatt in found.values()}
         others = [c for c, outcome in outcomes.items() if outcome.value and outcome.value.iatt.gfid not in gfids]
@@ -147,18 +149,30 @@ def _made_apart(found: Mapping[int, Iatt], copies: Mapping[Gfid, Mapping[int, Co
 
 
 async def _votes_on_record(
-    afr: ReplicaSet, call: Call, loc: Loc, outcomes: dict[int, Outcome[LookedUp]]
+    afr: ReplicaSet, loc: Loc, outcomes: dict[int, Outcome[LookedUp]]
 ) -> dict[int, Outcome[LookedUp]]:
     """The votes of the copies that have an object there, without those from which the volume has removed it."""
+    return {child: outcome for child, outcome in (await _without_outdated(afr, loc, outcomes)).items() if outcome.ok}
+
+
+async def _without_outdated(
+    afr: ReplicaSet, loc: Loc, outcomes: dict[int, Outcome[LookedUp]]
+) -> dict[int, Outcome[LookedUp]]:
+    """All answers but those of copies which have missed a change of this name, and have nothing new there."""
     missed = await missed_at(afr, afr.copies.own_call(), loc.parent, loc.name)
     there = {child: outcome.value.iatt for child, outcome in outcomes.items() if outcome.value is not None}
+    lacking = {child for child, stood in missed.items() if stood != LACKED} - there.keys()
+    left = dict(outcomes)
     for child, iatt in list(there.items()):
-        if child in missed and (
-            await is_what_it_missed(afr, child, iatt, missed[child])
-            or (missed[child] != LACKED and await _lives_on(afr, iatt.gfid, outcomes.keys() - there.keys()))
-        ):
-            del there[child]
-    return {child: outcomes[child] for child in there}
+        if child not in missed:
+            continue
+        others = outcomes.keys() - there.keys()
+        if missed[child].gfid != iatt.gfid:  # it may have been moved here while these were away
+            others -= lacking
+        is_moved = missed[child] != LACKED and await _lives_on(afr, iatt.gfid, others)
+        if is_moved or await is_what_it_missed(afr, child, iatt, missed[child]):
+            del there[child], left[child]
+    return {child: outcome for child, outcome in left.items() if child not in lacking} or left
 
 
 async def _lives_on(afr: ReplicaSet, gfid: Gfid, children: Collection[int]) -> bool:
