@@ -42,6 +42,8 @@ PAGE_BYTES = 64 * 1024
 CLOCKS_DIFFER_NS = 1_000_000_000
 """How far the times of one write may differ between copies: each brick sets its own. On one machine they differed by up
 to 23 ms."""
+ALIKE_NS = CLOCKS_DIFFER_NS // 10
+"""Times that differ by less are stored as one."""
 
 TAG_LENGTH = 8
 EVERY_COPY = ""
@@ -83,12 +85,16 @@ class Stood:
 
     def joined(self, other: Stood) -> Stood:
         """What two witnesses say. The work of the volume itself comes first, and then an object before none."""
-        if other == self:
+        if other == self or (self.gfid == other.gfid and other.changed is None and self._has_state_of(other)):
             return self
         first, second = (other, self) if other.is_ours or self == NOTHING else (self, other)
         if first.gfid == second.gfid and min(first.size, second.size) >= 0 and first.changed is None:
             first = attrs.evolve(first, changed=(second.size, second.mtime_ns))  # this much can be stored
         return attrs.evolve(first, others=(*first.others, *second.each))
+
+    def _has_state_of(self, other: Stood) -> bool:
+        """Copies that have taken the same write differ a little in its time."""
+        return any(size == other.size >= 0 and abs(time - other.mtime_ns) <= ALIKE_NS for size, time in self.states)
 
     @property
     def each(self) -> tuple[Stood, ...]:

@@ -175,8 +175,8 @@ class MissedRecord(ABC):
         at last is recorded with the object itself."""
         gfid = removed.stood.gfid
         known = self._parts(gfid, b"")
-        last = known.get(removed.copy, removed.stood).joined(removed.stood)
-        self._replace(gfid, b"", known, {**known, removed.copy: last.each[0]})
+        last = _either(known.get(removed.copy, removed.stood), removed.stood)
+        self._replace(gfid, b"", known, {**known, removed.copy: last})
 
     def drop_leftovers(self, gfid: Gfid, stored: Mapping[str, bytes], wanted: Mapping[str, bytes]) -> None:
         """Called before counters change from `stored` to `wanted`. When the blame of a copy begins or ends, its old
@@ -219,9 +219,9 @@ class MissedRecord(ABC):
         since. For such copies the `last` state stays on record. Otherwise they would seem edited by a person, and the
         file would come back from there."""
         if last is not None and not last.is_dir and (copies := self._under_old_name(gfid)):
-            known = self._parts(gfid, b"")
+            known, now = self._parts(gfid, b""), Stood.of(last)
             with _if_there_is_room():
-                self._replace(gfid, b"", known, {copy: known.get(copy, Stood.of(last)) for copy in copies})
+                self._replace(gfid, b"", known, {copy: _either(known.get(copy, now), now) for copy in copies})
         else:
             self._drop(gfid, b"")
         self._gone[gfid] = None
@@ -276,6 +276,11 @@ class MissedRecord(ABC):
         if not page:
             self._listing = None  # it was read to its end
         return bytes(page)
+
+
+def _either(one: Stood, other: Stood) -> Stood:
+    """As much of both as can be stored."""
+    return one.joined(other).each[0]
 
 
 def is_meant(call: Call, gfid: Gfid, key: str) -> bool:

@@ -191,7 +191,7 @@ class NameChange(Change[R]):
 
 def _told_by_bricks(keys: Keys, replies: Mapping[int, Any]) -> dict[bytes, dict[str, Stood]]:
     """What stood at the names before the change, by copy. The tag `""` stands for all copies that had missed nothing
-    before. So it is not taken from a child that has missed a change of the file itself: that one had old contents.
+    before. A child that has missed a change of the file itself had old contents, so what the others tell comes first.
     Bricks of GlusterFS tell nothing."""
     told = {
         child: [*unpack(reply.xdata[STOOD_KEY])]
@@ -205,8 +205,7 @@ def _told_by_bricks(keys: Keys, replies: Mapping[int, Any]) -> dict[bytes, dict[
         for child in sorted(told, key=lambda child: (name, copy_tag(keys.pending[child])) in behind):
             for entry in told[child]:
                 if entry.name == name:
-                    known = parts.setdefault(entry.copy, entry.stood)
-                    parts[entry.copy] = known.joined(entry.stood) if entry.copy else known
+                    parts[entry.copy] = parts.get(entry.copy, entry.stood).joined(entry.stood)
         if "" in parts:  # a heal that the witness has not seen may have given a copy the latest state
             parts |= {tag: parts[tag].joined(parts[""]) for tag in parts if not parts[tag].is_ours}
     return found
@@ -321,8 +320,10 @@ class NameChanges:
         if first.parent == directory and self._sharing_is_on and self._transactions.may_keep(directory):
             if emptied is None:
                 shared = self._transactions.entered(directory, names) or await self._enter(call, Loc(directory), names)
-                if shared.is_split:
+                settled_in = NO_GENERATION
+                while shared.needs_blamed_copy and settled_in != self._afr.copies.generation:
                     self._transactions.leave(shared, names)
+                    settled_in = self._afr.copies.generation
                     await self._settle(touched)
                     shared = await self._enter(call, Loc(directory), names)
                 change: Change[R] = NameChange(shared, *how)
@@ -335,9 +336,22 @@ class NameChanges:
                 return await self._remove_directory(*both, names, NameChange(both[0], *how))
         return await self._change_alone(call, touched, emptied, how)
 
+    async def _know_and_settle(self, call: Call, touched: Sequence[Loc]) -> None:
+        """Find out which copies of the directories are good, and settle the names where that is needed."""
+        copies = self._afr.copies
+        while True:
+            generation = copies.generation
+            for gfid in _marked(touched):
+                await readable_for(self._afr, call, Loc(gfid))
+            states = [(loc, copies.inodes[loc.parent]) for loc in touched]
+            unsettled = [loc for loc, state in states if state.split or not copies.quorum.met(state.readable)]
+            await self._settle(unsettled)
+            if generation == copies.generation:  # else other copies take part now
+                return
+
     async def _settle(self, touched: Sequence[Loc]) -> None:
-        """In a directory of which each copy has missed names, all count as good. So they have to agree about these
-        names first. Otherwise one would make the change, and another one refuse it."""
+        """The change needs a copy that has missed names here: the others are no quorum, or have missed some, too. So
+        the copies have to agree about these names first. Otherwise one would make the change, and another refuse it."""
         for loc in touched:
             outcomes = await look(self._afr, self._afr.copies.own_call(), Loc(parent=loc.parent, name=loc.name))
             if disagree(outcomes):
@@ -356,9 +370,7 @@ class NameChanges:
             for gfid in locked:
                 await self._transactions.close(gfid)
             if not may_lock_and_mark(self._afr, directories):  # else the pre-op will tell which copies are good
-                for gfid in directories:
-                    await readable_for(self._afr, call, Loc(gfid))
-                await self._settle([loc for loc in touched if self._afr.copies.inodes[loc.parent].split])
+                await self._know_and_settle(call, touched)
             if emptied is not None:
                 await readable_for(self._afr, call, Loc(emptied.gfid))
             transaction = Transaction(self._afr, Kind.ENTRY, locks, [*map(Loc, directories)])

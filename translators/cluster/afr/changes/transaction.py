@@ -36,6 +36,7 @@ from typing import Any
 import attrs
 
 from volgraph.graph import Answers, Call, Fd, Gfid, Loc, Outcome, Translator, XattropKind, Xdata, fail, outcome_unknown
+from volgraph.graph.errors import CopiesDiffer
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.missed import MISSED_KEY, Missed, pack
 
@@ -107,8 +108,6 @@ class Transaction:
     that object."""
     stand_ins: frozenset[int] = attrs.field(init=False, default=NOBODY)
     """For the bytes of a file: the copies that are to hold none. They get no change, and count as witnesses."""
-    is_split: bool = attrs.field(init=False, default=False)
-    """For names: each copy that takes part has missed some."""
     _asked: bool = attrs.field(init=False, default=False)
     """A child has answered the pre-op."""
     _not_found: dict[int, Loc | Fd] = attrs.field(init=False, factory=dict)
@@ -162,6 +161,11 @@ class Transaction:
         return good
 
     @property
+    def needs_blamed_copy(self) -> bool:
+        """For names: each copy has missed some, or those that have not are no quorum."""
+        return not self._unblamed or (bool(self.behind) and not self.afr.copies.quorum.met(self.good & self.live))
+
+    @property
     def witnesses(self) -> frozenset[int]:
         """The stand-ins that take part."""
         return self.stand_ins & self.live
@@ -195,7 +199,7 @@ class Transaction:
             yield from self._post_op(self.marked)
             return False
         if self.kind is Kind.ENTRY:
-            self.behind, self.is_split = frozenset(self.live - self.good), not self._unblamed
+            self.behind = frozenset(self.live - self.good)
         return True
 
     def begin_in_one_message(self) -> Phases[bool]:
@@ -341,7 +345,11 @@ class Transaction:
         if self.stand_ins and not self.good:
             self.error = fail(errno.ENOTCONN, f"{self.afr.name}: no good copy with bytes is up")
             return False
-        return self._enough(self.live)
+        if not self._enough(self.live):
+            return False
+        if not self.good:
+            self.error = CopiesDiffer(f"{self.afr.name}: no copy of {self.gfids[0].text} is known to be good")
+        return bool(self.good)
 
     # --- pre-op ------------------------------------------------------------------------------------------------------
 

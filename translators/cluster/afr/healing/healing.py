@@ -480,7 +480,7 @@ class Healing:
         records = {witness: self.found[witness].record for witness in sorted(good)}
         filled = self.afr.suspects.being_refilled
         behind = (self.found.keys() - good - filled) | self._behind_elsewhere(kind, records.values())
-        missed = told_again(self.afr, await self.on_record(), behind) if behind else []
+        missed = told_again(self.afr, await self._held_by(behind - self.found.keys(), kind), behind) if behind else []
         healed = {other for other in good for record in records.values() if record.pending[other][kind]}
         healed |= filled & set(good)
         if kind is not Kind.DATA:
@@ -536,6 +536,20 @@ class Healing:
         if self._on_record is None:
             self._on_record = await missed_by_copies(self.afr, self.call, self.gfid)
         return self._on_record
+
+    async def _held_by(self, away: Collection[int], kind: Kind) -> OnRecord:
+        """The same, with one more state for copies of a file that take no part: that of a good copy which does not
+        blame them. The blame and the record may be of a witness that was away while they were healed."""
+        missed = await self.on_record()
+        if b"" not in missed or kind is Kind.ENTRY:
+            return missed
+        contents, sources = dict(missed[b""]), self.directed(kind).sources
+        for child in contents.keys() & away:
+            for source in sorted(sources):
+                if not any(self.found[source].record.pending[child]) and self.found[source].iatt.is_file:
+                    contents[child] = Stood.of(self.found[source].iatt).joined(contents[child])
+                    break
+        return {**missed, b"": contents}
 
     async def was_held_by_the_others(self, stood: Stood) -> None:
         """Assume that the copies that take no part hold this of the file. They have missed what was just decided, and
