@@ -12,7 +12,7 @@ import asyncio
 import errno
 import os
 import threading
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Hashable, Mapping
 from contextlib import asynccontextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 from stat import S_ISDIR, S_ISLNK, S_ISREG
@@ -37,7 +37,6 @@ from .fsspec_files import (
     Reader,
     StreamedFile,
     Uncommitted,
-    WholeTransaction,
     closing_below,
     copying_to,
     made_or_removed,
@@ -46,6 +45,7 @@ from .fsspec_files import (
 from .fsspec_names import FileSystemNames
 from .fsspec_options import OPTIONS, usable
 from .fsspec_paths import PROTOCOL, SpecOfUrl, divided, is_same, spec_of_chain, url_of, whole
+from .fsspec_transactions import Removed, WholeTransaction, any_is_open, transaction_of
 from .fsspec_volumes import SharedVolume
 from .text import encoded
 from .volume import Volume
@@ -111,6 +111,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
                 " storage_options={'spec': SPEC}; a SPEC is a file, or gluster://HOST/VOLUME. For fsspec.generic add"
                 " inst_kwargs={'default_method': 'options'}: without it the URL is not looked at"
             )
+        self._thread = threading.get_ident()
         super().__init__(asynchronous=True, **options)  # True: no thread of fsspec, as the volume has its own
         self.asynchronous = asynchronous
         self.spec = os.fspath(spec)
@@ -149,6 +150,37 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
     def _vol(self) -> Volume:
         """For coroutines on the loop of the volume."""
         return self.volume._wrapped
+
+    # --- transactions ----------------------------------------------------------------------------------------------
+
+    def _which_volume(self) -> Hashable:
+        """The same for all filesystems of one volume."""
+        top, _, params = self._how
+        return os.path.realpath(whole(self.spec)), top, params
+
+    def _joined(self) -> WholeTransaction | None:
+        return transaction_of(self._thread, self._which_volume()) if any_is_open() else None
+
+    @property
+    def _intrans(self) -> bool:
+        return self._has_begun or self._joined() is not None
+
+    @_intrans.setter
+    def _intrans(self, has_begun: bool) -> None:
+        self._has_begun = has_begun
+
+    @property
+    def transaction(self) -> WholeTransaction:
+        """`with fs.transaction:` holds back what is written and removed, until the end of the block."""
+        own: WholeTransaction = (not self._has_begun and self._joined()) or super().transaction
+        return own
+
+    async def _set_aside(self, path: str) -> None:
+        transaction, removed = self.transaction, Removed(self._shared, self.volume, path)
+        await self._vol.lstat(path)  # an error names this path alone
+        transaction.removes(removed)
+        await self._vol.rename(path, removed.temp)
+        transaction.has_removed(path)
 
     # --- URLs ------------------------------------------------------------------------------------------------------
 
@@ -263,7 +295,9 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
     async def _ls(self, path: str, detail: bool = True, **kwargs: Any) -> list[Any]:
         path = self._strip_protocol(path)
         try:
-            found = [await self._told(entry.path, entry.stat()) async for entry in self._vol.scandir(path)]
+            hidden = self.transaction.hidden if self._intrans else ()
+            entries = [entry async for entry in self._vol.scandir(path) if entry.path not in hidden]
+            found = [await self._told(entry.path, entry.stat()) for entry in entries]
         except NotADirectoryError:
             found = [await self._info(path)]
         return found if detail else [each["name"] for each in found]
@@ -304,6 +338,8 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     @on_its_loop
     async def _cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
+        if self._intrans:
+            self.transaction.refuse_to_use(self._strip_protocol(path1))
         data = await self._small(path1)
         if data is None:
             await self._makedirs(path2, exist_ok=True)

@@ -13,8 +13,6 @@ from functools import cache
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
-from fsspec.transaction import Transaction
-
 from .file_sync import BUFFER_BYTES, buffered
 from .files import IO_BYTES_MAX, File
 from .fsspec_volumes import SharedVolume
@@ -67,6 +65,11 @@ def _closing_below(kind: type[io.IOBase]) -> type[io.IOBase]:
     return type(kind.__name__, (kind,), {"close": close})
 
 
+def hidden_beside(path: str, ending: str = "") -> str:
+    folder, name = os.path.split(path)
+    return os.path.join(folder, f".{name[:50]}.{os.urandom(6).hex()}{ending}")  # a letter takes up to 4 of 255 bytes
+
+
 class Held:
     """What a transaction writes to a file. It lies beside its place until `commit`, which moves it there, or adds it to
     the file. The transaction knows of it before it is made, as Ctrl-C may come at any moment."""
@@ -78,8 +81,7 @@ class Held:
     def __init__(self, shared: SharedVolume, volume: VolumeSync, path: str, mode: str) -> None:
         self._volume, self.path, self._mode = volume, path, mode
         self._leave = shared.in_use_by(self)
-        folder, name = os.path.split(path)
-        self.temp = os.path.join(folder, f".{name[:50]}.{os.urandom(6).hex()}")  # a letter takes up to 4 of 255 bytes
+        self.temp = hidden_beside(path)
 
     async def check(self) -> None:
         """EEXIST EISDIR, as if the file were written now."""
@@ -141,16 +143,6 @@ class Uncommitted(io.BufferedWriter):
 
     def discard(self) -> None:
         self._held.discard()
-
-
-class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no types
-    """Ctrl-C may keep a transaction from ending. Then the next one removes what it has left."""
-
-    def start(self) -> None:
-        while self.files:
-            with suppress(OSError, ValueError):
-                self.files.popleft().discard()
-        super().start()
 
 
 async def made_or_removed(volume: Volume, making: Coroutine[Any, Any, File], path: str) -> File:

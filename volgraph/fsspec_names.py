@@ -28,6 +28,10 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
     def volume(self) -> VolumeSync:
         raise NotImplementedError
 
+    async def _set_aside(self, path: str) -> None:
+        """Remove something in a transaction."""
+        raise NotImplementedError
+
     @on_its_loop
     async def _mkdir(self, path: str, create_parents: bool = True, **kwargs: Any) -> None:
         path = self._strip_protocol(path)
@@ -39,11 +43,22 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
 
     @on_its_loop
     async def _rmdir(self, path: str) -> None:
-        await self._vol.rmdir(self._strip_protocol(path))
+        path = self._strip_protocol(path)
+        if self._intrans and path != "/" and await self._is_directory(path) and not await self._ls(path, detail=False):
+            await self._set_aside(path)
+        else:
+            await self._vol.rmdir(path)
 
     @on_its_loop
     async def _rm_file(self, path: str, **kwargs: Any) -> None:
-        await self._vol.unlink(self._strip_protocol(path))
+        path = self._strip_protocol(path)
+        if self._intrans and not await self._is_directory(path):
+            await self._set_aside(path)
+        else:
+            await self._vol.unlink(path)
+
+    async def _is_directory(self, path: str) -> bool:
+        return S_ISDIR((await self._vol.lstat(path)).st_mode)
 
     @on_its_loop
     async def _rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
@@ -54,12 +69,16 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         found = await self._expand_path(path, recursive and maxdepth is not None, maxdepth)
         for each in outermost(found) if maxdepth is None else reversed(found):
-            if not recursive or not S_ISDIR((await self._vol.lstat(each)).st_mode):
-                await self._vol.unlink(each)
-            elif maxdepth is None:
+            if not recursive or not await self._is_directory(each):
+                await self._rm_file(each)
+            elif maxdepth is not None:
+                if not await self._ls(each, detail=False):
+                    await self._rmdir(each)
+            elif self._intrans:
+                for top in await self._ls(each, detail=False) if each == "/" else [each]:
+                    await self._set_aside(top)
+            else:
                 await self._vol.rmtree(each)
-            elif not await self._vol.listdir(each):
-                await self._vol.rmdir(each)
 
     @on_its_loop
     async def _mv(self, path1: Any, path2: Any, **kwargs: Any) -> None:
@@ -70,6 +89,8 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         """
         sources, targets = await self._moved(path1, path2)
         refuse_loss(sources, targets)
+        for old in sources if self._intrans else ():
+            self.transaction.refuse_to_use(old)
         for old, new in zip(sources, targets, strict=True):
             await self._vol.lstat(old)  # ENOENT, before a directory is made for it
             try:

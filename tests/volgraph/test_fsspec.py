@@ -16,6 +16,7 @@ import threading
 import time
 import zipfile
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
 
@@ -40,6 +41,7 @@ import volgraph
 from tests.acceptance.serving import Served
 from tests.volgraph.conftest import MIRROR
 from volgraph.fsspec import Info, VolumeFileSystem, _volumes
+from volgraph.fsspec_files import Held
 
 MEMORY = """
 volume a
@@ -632,6 +634,91 @@ def test_a_transaction_shows_all_files_or_none(fs: VolumeFileSystem) -> None:
             file.write(b"newer")
         raise KeyError
     assert (fs.cat("/a"), fs.ls("/", detail=False)) == (b"new", ["/a", "/b"])
+
+
+def test_a_transaction_puts_back_what_it_has_removed(fs: VolumeFileSystem) -> None:
+    old = {"/set/k=1/old": b"1", "/set/k=2/old": b"2", "/set/k=3/old": b"3"}
+
+    def replace() -> None:
+        fs.rm("/set/k=1/old")
+        fs.rm("/set/k=2", recursive=True)
+        fs.rm_file("/set/k=3/old")
+        fs.rmdir("/set/k=3")
+        assert (fs.find("/set"), fs.exists("/set/k=2"), fs.exists("/set/k=3")) == ([], False, False)
+        fs.pipe({"/set/k=1/old": b"again", "/set/k=2/new": b"new", "/set/k=4/dropped": b""})
+        fs.rm("/set/k=4", recursive=True)
+
+    fs.pipe(old)
+    with suppress(KeyError), fs.transaction:
+        replace()
+        fs.rm("/", recursive=True)
+        raise KeyError
+    assert fs.cat(fs.find("/set")) == old
+    with fs.transaction:
+        replace()
+    assert fs.cat(fs.find("/set")) == {"/set/k=1/old": b"again", "/set/k=2/new": b"new"}
+
+
+def test_a_transaction_covers_all_filesystems_that_its_thread_has_of_the_volume(url: str) -> None:
+    def abort(fs: VolumeFileSystem, **options: object) -> None:
+        with suppress(KeyError), fs.transaction:
+            with fsspec.open(f"{url}/table", "wb", **options) as file:
+                file.write(b"new")
+            raise KeyError
+
+    fs = fsspec.url_to_fs(url)[0]
+    fs.pipe("/table", b"old")
+    abort(fs, auto_mkdir=False)
+    (worker := threading.Thread(target=abort, args=(fs,))).start()
+    worker.join()
+    assert fs.cat(fs.find("/")) == {"/table": b"old"}
+
+
+def test_a_transaction_of_a_function_is_a_part_of_that_of_its_caller(fs: VolumeFileSystem) -> None:
+    def save(path: str, fails: bool = False) -> None:
+        with fs.transaction:
+            fs.pipe(path, b"new")
+            if fails:
+                raise KeyError
+
+    with suppress(KeyError), fs.transaction:
+        save("/inner")
+        fs.pipe("/outer", b"new")
+        raise KeyError
+    assert fs.find("/") == []
+    with fs.transaction:
+        save("/inner")
+        with suppress(KeyError):
+            save("/failed", fails=True)
+        fs.pipe("/outer", b"new")
+    assert fs.find("/") == ["/inner", "/outer"]
+
+
+def test_a_transaction_moves_and_copies_no_old_bytes(fs: VolumeFileSystem) -> None:
+    fs.pipe("/stage/table", b"old")
+    with fs.transaction:
+        fs.pipe("/stage/table", b"new")
+        for attempt in (lambda: fs.cp("/stage/table", "/copy"), lambda: fs.mv("/stage", "/live")):
+            with pytest.raises(OSError, match="move or copy it after that"):
+                attempt()
+    assert fs.cat(fs.find("/")) == {"/stage/table": b"new"}
+
+
+def test_ctrl_c_waits_for_the_last_file_of_a_transaction(fs: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+    def commit(held: Held, usual=Held.commit) -> None:
+        usual(held)
+        if held.path == "/a":
+            signal.raise_signal(signal.SIGINT)
+
+    monkeypatch.setattr(Held, "commit", commit)
+    usual = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt), fs.transaction:
+            [fs.pipe(path, b"new") for path in ("/a", "/b")]
+        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    finally:
+        signal.signal(signal.SIGINT, usual)
+    assert fs.find("/") == ["/a", "/b"]
 
 
 def test_a_transaction_has_what_a_forgotten_file_held(fs: VolumeFileSystem) -> None:
