@@ -180,7 +180,9 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
     if tree.state != "up":
         why = _why_down(nodes)
         yield Finding(
-            "down", why.replace(IN_SPEC, f"in {spec.name}"), (*_once_back(nodes, spec), *commands_in(why, names, spec))
+            "down",
+            why.replace(IN_SPEC, f"in {spec.name}"),
+            (*_once_back(nodes, spec), *_new_names(nodes, spec), *commands_in(why, names, spec)),
         )
     if conflicts := _most_of(tree, lambda node: node.conflicts):
         look = NextCommand(spec.command("heal", "--info"), "shows the versions, and the command that keeps each")
@@ -238,13 +240,21 @@ def _once_back(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCom
     from volgraph.translators.cluster.afr.children.identities import UNKNOWN
 
     for node in nodes:
-        away = [child for child in node.children if child.state == "down"]
+        away = [child for child in node.children if child.state == "down" and not child.kept_out]  # not forgotten
         for child in node.children if away else ():
             back = "; ".join(f"bring {each.name} back ({ways_back(each) or each.reason})" for each in away)
             if child.kept_out.startswith(NOT_COMPLETE):
                 yield NextCommand(spec.command("heal"), f"first {back}: then this finishes {child.name}")
             elif child.kept_out.startswith(UNKNOWN):
                 yield NextCommand(spec.command("status"), f"first {back}: then this says what {child.name} needs")
+
+
+def _new_names(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
+    """For a unify whose namespace was lost while a program has it open: that program takes no empty directory."""
+    for node in nodes:
+        if node.type == "cluster/unify" and node.children and may_be_new(names := node.children[-1]):
+            lost = f"only if the disk of {names.name} is lost for good: first unmount, and end all programs that use it"
+            yield NextCommand(spec.command("heal", "--adopt"), lost)
 
 
 def missing_children(tree: NodeStatus) -> list[tuple[NodeStatus, NodeStatus]]:

@@ -200,14 +200,9 @@ FORGOTTEN = "it was forgotten"
 
 def _is_forgotten(mirror: Afr, child: Translator) -> bool:
     """Whether a copy that is away is on no list of those that are here: a person has taken it out."""
-    from volgraph.translators.cluster.afr.children.identities import NO_ID
+    from volgraph.translators.cluster.afr.children.identities import is_on_no_list
 
-    place, lists = mirror.copies.index[child], [each for each in mirror.known.identities.values() if each is not None]
-    return (
-        child.state is State.DOWN
-        and any(each.everyone for each in lists)
-        and all(each.at(place) == NO_ID for each in lists)
-    )
+    return child.state is State.DOWN and is_on_no_list(mirror.copies.index[child], mirror.known.identities)
 
 
 def _progress(mirror: Afr) -> HealProgress | None:

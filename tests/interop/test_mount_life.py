@@ -250,7 +250,10 @@ def test_status_takes_the_directory_of_the_mount(folder: Path) -> None:
         status = volgraph("status", mount.path).stdout
         assert status.startswith("degraded: copy b is away")
         assert f"volgraph heal {mount.spec}" in status
-        (folder / "lost").rename(folder / "b")
+        (folder / "a").rename(folder / "lost too")
+        volgraph("status", mount.path)
+        time.sleep(1.2)  # the kernel asks again
+        assert f"`volgraph status {mount.spec}` tells why" in volgraph("status", mount.path).stderr
         mount.process.kill()
         mount.process.wait()
         assert f"volgraph unmount {mount.path}" in volgraph("status", mount.path).stderr

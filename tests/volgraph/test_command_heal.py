@@ -565,3 +565,9 @@ def test_a_fault_of_the_healer_is_a_line_and_a_status_and_no_traceback(run: Run,
     assert "is not healed: a fault of volgraph" in done.stderr
     assert "Traceback" not in done.stderr
     assert run("heal", "m.vol")[0] == 0
+
+
+def test_status_calls_different_objects_of_one_name_a_conflict(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"a/d/f": "a file", "b/d/f/inside": "a folder"})
+    assert "1 in conflict" in run("heal", "--verify", "m.vol")[1]
+    assert run("status", "m.vol")[1].startswith("1 conflict\n")

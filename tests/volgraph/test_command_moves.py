@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from shutil import rmtree
@@ -102,3 +104,25 @@ def test_a_dead_disk_is_forgotten_and_its_files_can_be_removed(run: Run, folder:
     (folder / "pool.vol").write_text(BRICKS + POOL.format("a b"))
     with volgraph.open_sync("pool.vol") as volume:  # the disk was found again
         assert volume.read_bytes("/d/x") == b"X"
+
+
+def beside(*words: str) -> str:
+    """What a command prints in a process of its own."""
+    return subprocess.run([sys.executable, "-m", "volgraph", *words], capture_output=True, text=True).stdout
+
+
+def test_a_disk_of_a_unify_is_ejected_while_a_program_goes_on(run: Run, folder: Path) -> None:
+    with volgraph.connect_sync("pool.vol") as vol:
+        assert beside("eject", "pool.vol", "b").startswith("b may be unplugged now")
+        vol.write_text("/d/new", "new")
+        assert (sorted(vol.listdir("/d")), (folder / "a/d/new").read_text()) == (["new", "x"], "new")
+        assert beside("eject", "--undo", "pool.vol", "b") == "b is in use again\n"
+    assert run("cat", "pool.vol:/d/x")[:2] == (0, "X")
+
+
+def test_status_says_what_to_type_if_the_names_are_lost_under_a_program(run: Run, folder: Path) -> None:
+    with volgraph.connect_sync("pool.vol") as vol:
+        assert vol.listdir("/") == ["d"]
+        rmtree(folder / "names")
+        (folder / "names").mkdir()
+        assert any("volgraph heal --adopt pool.vol" in beside("status", "pool.vol") for _ in range(5))

@@ -450,6 +450,9 @@ class Client(Translator):
             return self._correction
         if self._hangs or self._is_kept_waiting:
             return f"the server on {self.remote_host} hangs"
+        if self.remote_port is None and (found := OF_CLUSTER.fullmatch(self.name)):
+            brick = f"for its brick; to start it: gluster volume start {found[1]} force"
+            return f"glusterd has to run on {self.remote_host}, and a process {brick}"
         start = f"start the server on {self.remote_host}"
         return start if self._was_let_in or self.remote_port is None else f"{start} or correct remote-port"
 

@@ -24,7 +24,7 @@ def register(commands: Any) -> None:
         "Programs go on with the other copies. It returns when everything is on the disk, and no file there is open."
         " When the disk is back, the copy gets what it has missed.",
     )
-    parser.add_argument("spec", metavar="SPEC", help="a volume with a mirror")
+    parser.add_argument("spec", metavar="SPEC", help="a volume with a mirror or a unify")
     parser.add_argument("copy", metavar="COPY", help="the name of the copy in the spec, as `volgraph status` shows it")
     parser.add_argument("--undo", action="store_true", help="use the copy again: the disk stays in")
     add_spec_options(parser)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from volgraph.graph import Graph, Translator, children_first, fail
 
 from ..attaching import owner_of
-from .decisions import children_of_mirrors, unknown
+from .decisions import children_of_mirrors, children_of_unifies, unknown
 
 if TYPE_CHECKING:
     from volgraph.translators import Posix
@@ -20,7 +20,7 @@ async def eject(graph: Graph, name: str, undo: bool = False) -> list[str]:
     """Finish what is under way on a copy, and let go of its disk. Returns the mount points that a person unmounts now.
     The copy is back when the disk was out and is mounted again, or with `undo`.
 
-    EINVAL: no cluster/afr has such a child, or its disk is at a server. EBUSY: no whole copy would be left, or too few.
+    EINVAL: no cluster has such a child, or its disk is at a server. EBUSY: no whole copy would be left, or too few.
     """
     from volgraph.translators import Posix
     from volgraph.translators.cluster.afr import Afr
@@ -28,8 +28,10 @@ async def eject(graph: Graph, name: str, undo: bool = False) -> list[str]:
     if (owner := owner_of(graph)) is not None:
         return await owner.eject(name, undo)
     above = [afr for afr in graph.find(Afr) if any(child.name == name for child in afr.children)]
-    if not above:
-        raise unknown("child", name, children_of_mirrors(graph))
+    if not above and name not in children_of_unifies(graph):
+        of_mirrors, of_unifies = children_of_mirrors(graph), children_of_unifies(graph)
+        cluster = "cluster/unify" if of_unifies and not of_mirrors else "cluster/afr"
+        raise unknown("child", name, {*of_mirrors, *of_unifies}, cluster)
     copy = graph.node(name)
     leaves = [leaf for leaf in children_first(copy) if not leaf.below]
     bricks = [leaf for leaf in leaves if isinstance(leaf, Posix)]

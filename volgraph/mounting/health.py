@@ -66,9 +66,14 @@ async def ask(directory: str) -> Health:
 
 def _advice(directory: str) -> dict[int, str]:
     point = mounted_at(real_path(directory))
-    pids = " ".join(map(str, servers(point) if point is not None else [])) or "PID"
-    return {
+    running = servers(point) if point is not None else []
+    pids = " ".join(map(str, running)) or "PID"
+    advice = {
         errno.ETIMEDOUT: f"its program does not answer: if it was stopped, `kill -CONT {pids}` lets it go on",
         errno.ENOTCONN: f"its program was killed: type `volgraph unmount {directory}`, and mount again",
         errno.EACCES: "another user has mounted it, and only that user may ask",
     }
+    if point is not None and running:  # the kernel asks for the attributes of the directory first
+        down = f"its volume cannot be used: `{SpecWords(point.source).command('status')}` tells why"
+        advice |= dict.fromkeys((errno.ENOTCONN, errno.ESTALE, errno.EIO), down)
+    return advice

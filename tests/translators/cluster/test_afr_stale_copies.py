@@ -92,10 +92,23 @@ async def test_that_a_stale_copy_lacks_a_name_is_not_told_when_the_quorum_is_mis
         with bench.without(2):
             await bench.write("f", b"x")
         bench.switches[1].turn(False)
+        bench.switches[2].refuse = lambda name, _: OSError(errno.ENOSPC, "full") if name == "mknod" else None
         with pytest.raises(OSError) as caught:
             await bench.unlink("f")
 
         assert caught.value.errno == errno.ENOTCONN
+
+
+async def test_a_stale_copy_that_the_quorum_needs_gets_the_name_first() -> None:
+    async with mirror(3) as bench:
+        with bench.without(2):
+            await bench.write("f", b"x")
+        bench.switches[1].turn(False)
+        await bench.unlink("f")
+        bench.switches[1].turn(True)
+
+        assert (await bench.top.heal()).clean
+        assert await bench.entries() == {}
 
 
 async def test_a_new_size_set_as_an_attribute_reaches_a_copy_that_missed_it() -> None:

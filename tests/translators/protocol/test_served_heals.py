@@ -109,6 +109,29 @@ def test_a_copy_that_an_old_spec_leaves_out_is_not_forgotten_while_a_program_use
     run(main, 1, backend)
 
 
+def test_a_new_server_is_filled_once_a_dead_one_is_forgotten(backend: str) -> None:
+    async def main() -> None:
+        network, stores = SimNetwork(1), {name: MemoryStore() for name in "abc"}
+        async with (
+            serving(network, [Memory(name, store=stores[name]) for name in "abc"]),
+            client(network, "abc") as vol,
+        ):
+            await vol.write_bytes("/f", b"one")
+        bricks = [Memory("a"), Memory("c", store=stores["c"])]
+        async with serving(network, bricks):
+            for step, name in ((forget, "b"), (accept, "a")):
+                where = {"remote_port": PORT}
+                top = Afr("mirror", [Client(c, remote_host=f"host-{c}", remote_subvolume=c, **where) for c in "abc"])
+                async with Graph(top, simulated(2, "admin", network)) as graph:
+                    await graph.heard_from_all(5)
+                    await step(graph, name)
+            async with client(network, "abc") as vol:
+                assert (await vol.heal(full=True)).failed == []
+                assert bricks[0].image()["/f"].content == await vol.read_bytes("/f") == b"one"
+
+    run(main, 1, backend)
+
+
 def test_all_that_comes_back_from_an_old_disk_is_listed_whoever_heals_it(backend: str) -> None:
     async def main() -> None:
         network, stores = SimNetwork(1), {"a": MemoryStore(), "b": MemoryStore()}

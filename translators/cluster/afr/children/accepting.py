@@ -23,7 +23,7 @@ from ..replica_set import ReplicaSet
 from ..verdict import contents_of, naming_full_copy
 from .advice import has_files
 from .foreign import ForeignDisk, foreign
-from .identities import NO_ID, REPLACED, Identity, agreeing, was_forgotten
+from .identities import NO_ID, REPLACED, Identity, agreeing, is_on_no_list, was_forgotten
 from .known_children import KnownChildren
 from .left_out import packed as packed_keys
 from .new_copies import require_known_to_all
@@ -124,7 +124,7 @@ def _right_children(afr: ReplicaSet, known: KnownChildren, child: int) -> frozen
     if name in silent:
         node = afr.children[child]
         raise fail(errno.ENOTCONN, f"{name} cannot be filled: {node.down_reason or 'no answer yet'}{_first(node)}")
-    if silent:
+    if silent := [each for each in silent if not is_on_no_list(afr.copies.names.index(each), identities)]:
         once = f"once {', '.join(silent)} can be asked, which may have newer files"
         lost = f"only if {silent[0]} is lost for good: heal --forget {silent[0]}"
         raise fail(errno.ENOTCONN, f"{afr.name}: {name} can be accepted {once} ({lost})")

@@ -170,6 +170,12 @@ def was_forgotten(child: int, identities: Identities) -> bool:
     )
 
 
+def is_on_no_list(child: int, identities: Identities) -> bool:
+    """For a child that is away: has a person taken it out, as far as those that are here tell?"""
+    lists = [each for each in identities.values() if each is not None]
+    return any(each.everyone for each in lists) and all(each.at(child) == NO_ID for each in lists)
+
+
 def was_replaced(child: int, identities: Identities) -> bool:
     """True if a copy here once knew this disk, and has another one at its place."""
     identity = identities.get(child)

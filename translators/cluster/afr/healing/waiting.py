@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
 
 import anyio.lowlevel
@@ -11,12 +12,14 @@ import attrs
 
 from volgraph.graph import Answers, Gfid, Loc, LookedUp, Translator, children_first
 from volgraph.graph.lazy_attrs import frozen
+from volgraph.graph.missed import LACKED
 
 from ..changelog import Kind
-from ..reads.inspecting import copies_of
+from ..on_record import first_missed
+from ..reads.inspecting import copies_of, look
 from ..replica_set import ReplicaSet
-from ..verdict import Copy, contents_of, direction, stand_ins
-from .forecast import names_to_remove
+from ..verdict import Copy, conflict, contents_of, direction, stand_ins
+from .forecast import NAMES_MAX, names_to_remove
 from .healing import lacking
 from .missing_by_damage import damaged_names
 
@@ -80,6 +83,21 @@ def is_conflict(afr: ReplicaSet, copies: Mapping[int, Copy]) -> bool:
     return any(direction(copies, kind, afr.copies.quorum.majority).split for kind in kinds)
 
 
+async def _has_name_in_conflict(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy], blamed: set[int]) -> bool:
+    """Do the copies of a directory have different objects at a name that the volume has not changed? No heal decides
+    that."""
+    if not copies.keys() <= blamed or not next(iter(copies.values())).iatt.is_dir:
+        return False
+    call = afr.copies.own_call()
+    with suppress(OSError):
+        for name, parts in islice((await first_missed(afr, call, gfid)).items(), NAMES_MAX):
+            if name and len(parts) > 1 and all(stood == LACKED for stood in parts.values()):
+                found = copies_of(afr.copies.keys, await look(afr, call, Loc(parent=gfid, name=name)))
+                if conflict([copy.iatt for copy in found.values()]):
+                    return True
+    return False
+
+
 async def count(afr: ReplicaSet, candidates: Collection[Gfid]) -> Waiting:
     """`candidates`: the objects that may bear marks."""
     looked_at = sorted(candidates)[:LOOKED_AT_MAX]
@@ -90,7 +108,7 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid]) -> Waiting:
         if not blamed and afr.transactions.is_open(gfid):
             continue  # a caller is changing it now
         marked += 1
-        if is_conflict(afr, copies):
+        if is_conflict(afr, copies) or await _has_name_in_conflict(afr, gfid, copies, blamed):
             conflicts += 1
         elif blamed:
             if next(iter(copies.values())).iatt.is_dir:
