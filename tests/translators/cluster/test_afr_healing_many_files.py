@@ -16,7 +16,7 @@ import pytest
 from tests.translators.cluster.bench import Bench, Gate, Switch, afr_of, clients, healed, locks_left, mirror
 from tests.translators.cluster.identity_bench import disks
 from tests.translators.cluster.identity_bench import mirror as known_mirror
-from volgraph.graph import Fd, Flock, Loc, LockCommand, fail
+from volgraph.graph import Call, Fd, Flock, Loc, LockCommand, NewAttributes, fail
 from volgraph.translators.cluster.afr.changelog import Kind
 from volgraph.translators.cluster.afr.healing import crawl, unbroken
 
@@ -180,6 +180,26 @@ async def test_what_a_killed_heal_has_left_is_no_edit_by_a_person(fop: str, befo
 
         assert await bench.names() == NAMES
         assert contents(bench, 1) == {b"written after the heal was killed"}
+
+
+@pytest.mark.usefixtures("cut_short")
+async def test_a_persons_edit_of_a_file_that_a_killed_heal_has_made_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Switch, "makes_whole", True)
+    async with mirror() as bench:
+        await behind(bench, b"")
+        gfid, disk = (await bench.find("f0")).gfid, bench.bricks[1]
+        gate = Gate(bench.switches[1], "fsync")
+        async with anyio.create_task_group() as group:
+            group.start_soon(afr_of(bench).heal)
+            await gate.arrival()
+            group.cancel_scope.cancel()
+        gate.open()
+        written = await disk.writev(Call(), Fd(gfid), WEEK, 0)
+        await disk.setattr(Call(), Loc(gfid), NewAttributes(mtime_ns=written.post.mtime_ns + 60 * 10**9))
+        await healed(bench)
+
+        assert len(await bench.names()) == len(NAMES) + 1
+        assert contents(bench, 0) == {NEW, WEEK}
 
 
 @pytest.mark.usefixtures("made_whole")

@@ -162,8 +162,10 @@ async def _changed_by_hand(healing: Healing, source: int, sinks: Collection[int]
     for child in sorted(sinks):
         files = {each: healing.copies[each].iatt for each in (source, child)}
         if healing.copies[child].record.was_made_whole:
-            continue
-        if child in stood and not await healing.afr.clocks.is_still(child, files[child], stood[child]):
+            changed = healing.was_written_since_made(child, source) and not (child in stood and stood[child].is_ours)
+        else:
+            changed = child in stood and not await healing.afr.clocks.is_still(child, files[child], stood[child])
+        if changed:
             compared = await compare_bytes(healing.afr, healing.call, files)
             if compared.alike:
                 equal.add(child)

@@ -232,14 +232,13 @@ def choose(healing: Healing, groups: Sequence[frozenset[int]], why: str) -> froz
     """The copies that the policy chooses. Each of the `groups` holds copies that are alike. `why` says what differs.
     SplitBrain: there is no policy, or it cannot tell."""
     iatts = {child: copy.iatt for child, copy in healing.copies.items()}
-    names = [child.name for child in healing.afr.children]
     if healing.right:  # chosen for another difference: a version is chosen as a whole
         right = next((group for group in groups if group & healing.right), None)
         if right is None:
             raise NotNow(f"{healing.names(sorted(healing.right))} must be up first")
         return right
     try:
-        healing.right = healing.run.policy.choose(iatts, groups, names, healing.afr.seams.clock.time_ns())
+        healing.right = healing.chosen(iatts, groups)
     except Undecided as undecided:
         raise healing.conflict(f"{why}; {undecided}" if str(undecided) else why) from None
     return healing.right

@@ -39,7 +39,7 @@ from volgraph.graph import (
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.keys import GATHERED_SYNC_KEY
 from volgraph.graph.lazy_attrs import define
-from volgraph.graph.missed import MISSED_KEY, Missed, Stood, copy_tag, ours, pack
+from volgraph.graph.missed import CLOCKS_DIFFER_NS, MISSED_KEY, Missed, Stood, copy_tag, ours, pack
 from volgraph.graph.stamps import stamped
 from volgraph.translators.cluster.synced_root import NEVER_SYNCED
 
@@ -54,7 +54,7 @@ from .at_work import AtWork
 from .counted_edits import CountedEdits
 from .pace import Pace
 from .report import DAMAGED_ON, Conflict, NameChange, NamedPath
-from .resolving import Policy
+from .resolving import Policy, Undecided
 from .whereabouts import Whereabouts
 
 R = TypeVar("R")
@@ -234,6 +234,23 @@ class Healing:
     async def place_on(self, child: int) -> Loc:
         """A name of the object on one child. ENOENT: it has none there."""
         return await self.run.whereabouts.find(self.child(child), self.call, self.gfid)
+
+    def was_written_since_made(self, child: int, source: int) -> bool:
+        """For a copy that a heal has made whole, and that was left before the heal's end. It got the time of its
+        source, and no change through the volume makes it later than that. So with a later time it was written by
+        hand."""
+        return self.copies[child].iatt.mtime_ns > self.copies[source].iatt.mtime_ns + CLOCKS_DIFFER_NS
+
+    def chosen(self, versions: Mapping[int, Iatt], groups: Sequence[frozenset[int]]) -> frozenset[int]:
+        """The copies that the policy chooses. Undecided: there is no policy, or it cannot tell.
+
+        If no version is on a quorum of the copies that are here, a child that is away has taken part in a change. Then
+        only a person may choose: the option would choose an old version for all who read.
+        """
+        if self.away and not self.run.resolving and not any(map(self.afr.copies.quorum.met, groups)):
+            raise Undecided(f"the right one may be on {self.names(self.away)}, which cannot be asked now")
+        names = [child.name for child in self.afr.children]
+        return self.run.policy.choose(versions, groups, names, self.afr.seams.clock.time_ns())
 
     def conflict(self, reason: str) -> SplitBrain:
         """The error for an object of which no copy is known to be right. It lists all versions."""

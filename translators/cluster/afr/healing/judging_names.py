@@ -334,14 +334,13 @@ class Judge:
         """The object that the policy chooses. SplitBrain: there is no policy, or it cannot tell."""
         healing, gfids = self.healing, dict.fromkeys(good[child].gfid for child in sorted(good))
         groups = [frozenset(child for child, iatt in good.items() if iatt.gfid == gfid) for gfid in gfids]
-        names = [child.name for child in healing.afr.children]
         try:
             if healing.run.name not in (b"", name):
                 raise Undecided
-            right = healing.run.policy.choose(good, groups, names, healing.afr.seams.clock.time_ns())
+            right = healing.chosen(good, groups)
         except Undecided as undecided:
             why = "the copies have different objects" + (f"; {undecided}" if str(undecided) else "")
-            versions = {names[child]: iatt for child, iatt in sorted(good.items())}
+            versions = {healing.name(child): iatt for child, iatt in sorted(good.items())}
             raise SplitBrain(Conflict.between(why, versions, name)) from None
         return good[min(right)]
 

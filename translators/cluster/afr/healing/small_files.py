@@ -234,6 +234,8 @@ class Batch:
         entries = [entry for page in pages for entry in unpack(page) if not entry.name]
         for child in self._with_old_bytes(file):
             if file.healing.copies[child].record.was_made_whole:
+                if file.healing.was_written_since_made(child, min(file.need.sources)):
+                    return False
                 continue
             known = (copy_tag(self.afr.copies.keys.pending[child]), EVERY_COPY)
             stood = sorted((entry.stood for entry in entries if entry.copy in known), key=lambda each: not each.is_ours)
