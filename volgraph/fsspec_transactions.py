@@ -110,7 +110,7 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
 
     def complete(self, commit: bool = True) -> None:
         try:
-            with _ctrl_c_put_off():
+            with _ctrl_c_put_off(sys._getframe()):
                 try:
                     if commit:
                         self._commit()
@@ -175,8 +175,11 @@ def _callers_of(frame: FrameType) -> Iterator[FrameType]:
 
 
 @contextmanager
-def _ctrl_c_put_off() -> Iterator[None]:
-    """The first Ctrl-C waits for the end of the block: else half a data set would be old. A second one does not."""
+def _ctrl_c_put_off(within: FrameType) -> Iterator[None]:
+    """The first Ctrl-C waits for the end of the block: else half a data set would be old. A second one does not.
+
+    That one may keep the handler from being put back. So it puts off nothing once the function `within` has ended.
+    """
     usual = signal.getsignal(signal.SIGINT)
     if threading.current_thread() is not threading.main_thread() or not callable(usual):
         yield
@@ -184,8 +187,9 @@ def _ctrl_c_put_off() -> Iterator[None]:
     pressed: list[FrameType | None] = []
 
     def later(number: int, frame: FrameType | None) -> None:
-        if pressed:
-            usual(number, pressed.pop())
+        if pressed or frame is None or within not in (frame, *_callers_of(frame)):
+            pressed.clear()
+            usual(number, frame)
         else:
             pressed.append(frame)
 

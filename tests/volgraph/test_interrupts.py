@@ -4,6 +4,7 @@ Python raises KeyboardInterrupt at the next call of a function. If it calls that
 `io` calls it and ignores its errors, the interrupt is lost: a loop that writes files would go on.
 """
 
+import signal
 import sys
 from collections.abc import Callable, Iterator
 from types import FrameType
@@ -32,7 +33,9 @@ def vol() -> Iterator[VolumeSync]:
 @pytest.fixture
 def fs() -> Iterator[VolumeFileSystem]:
     found = fsspec.filesystem("volgraph", spec=SPEC)
+    usual = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield found
+    signal.signal(signal.SIGINT, usual)
     found.close()
 
 
@@ -116,3 +119,5 @@ def test_in_a_loop_that_writes_through_fsspec(fs: VolumeFileSystem, mode: str) -
         fs.find("/")
 
     assert lost_in(write) + lost_in(write_in_transaction) + lost_in(use) == []
+    with pytest.raises(KeyboardInterrupt):  # no transaction that was broken off keeps Ctrl-C from the program
+        signal.raise_signal(signal.SIGINT)
