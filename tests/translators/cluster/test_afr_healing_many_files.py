@@ -17,6 +17,7 @@ from tests.translators.cluster.bench import Bench, Gate, Switch, afr_of, clients
 from tests.translators.cluster.identity_bench import disks
 from tests.translators.cluster.identity_bench import mirror as known_mirror
 from volgraph.graph import Call, Fd, Flock, Loc, LockCommand, NewAttributes, fail
+from volgraph.graph.seams import Clock
 from volgraph.translators.cluster.afr.changelog import Kind
 from volgraph.translators.cluster.afr.healing import crawl, unbroken
 
@@ -104,6 +105,30 @@ async def test_each_step_is_sent_for_all_files_before_an_answer_comes(fop: str) 
             gate.open()
 
         assert held >= len(NAMES)
+
+
+@pytest.mark.parametrize(("writes", "pauses"), [(True, [0.048] * 3), (False, [])])
+async def test_in_a_long_directory_a_writer_gets_more_time_than_the_heal(
+    monkeypatch: pytest.MonkeyPatch, writes: bool, pauses: list[float]
+) -> None:
+    """Here each new file takes a millisecond, and nothing else takes any time."""
+    monkeypatch.setattr(Switch, "makes_whole", True)
+    async with mirror() as bench:
+        with bench.without(1):
+            await write_all(bench, NEW, [f"n{number}" for number in range(96)])
+        await anyio.wait_all_tasks_blocked()
+        monkeypatch.setattr(type(afr_of(bench).transactions), "any_open", writes)
+        slept, began, sleep = list[float](), anyio.current_time(), Clock.sleep
+
+        async def noted(clock: Clock, seconds: float) -> None:
+            await (anyio.lowlevel.checkpoint() if seconds < 0.5 else sleep(clock, seconds))
+            slept.extend([seconds] * (seconds < 0.5))
+
+        monkeypatch.setattr(Clock, "monotonic", lambda _: began + bench.switches[1].seen.count("mknod") / 1000)
+        monkeypatch.setattr(Clock, "sleep", noted)
+        await afr_of(bench).heal()
+
+        assert slept == pytest.approx(pauses)
 
 
 # --- what must hold at any moment ------------------------------------------------------------------------------------

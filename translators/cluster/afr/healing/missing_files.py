@@ -23,7 +23,6 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any
 
-import anyio.lowlevel
 import attrs
 
 from volgraph.graph import Answers, Gfid, Loc, Translator
@@ -76,7 +75,7 @@ class MissingFiles(Batch):
                 made |= await self._make(some)
             if len(self.files) >= BATCH_MAX:
                 await self.end()
-            await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+            await self.run.pace.give_way(self.afr)
         return made
 
     async def end(self) -> None:

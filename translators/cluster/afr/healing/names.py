@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterator
 
-import anyio.lowlevel
 import attrs
 
 from volgraph.graph import Gfid, Iatt
@@ -262,7 +261,7 @@ class Names:
         """Otherwise they would wait for the whole directory while bricks answer at once."""
         self._steps += 1
         if self._steps % STEPS_AT_ONCE == 0:
-            await anyio.lowlevel.checkpoint()
+            await self.healing.run.pace.give_way(self.healing.afr)
 
     async def _for_each(self, step: Callable[[bytes, int], Awaitable[None]]) -> None:
         """Take one step for every name on every child. An error is noted, and the others go on."""
