@@ -101,6 +101,8 @@ def commands_in(advice: str, names: Collection[str], spec: SpecWords) -> Iterato
         )
     if _says(advice, "heal lists them"):
         yield NextCommand(spec.command("heal"), "lists the lost files, and the command that removes their names")
+    if _says(advice, "heal shows both"):
+        yield NextCommand(spec.command("heal"), "shows the versions, and the command that keeps each")
     if _says(advice, "heal copies and removes what differs"):
         yield NextCommand(spec.command("heal"), "copies what is missing, and removes surplus copies last")
     if _says(advice, "balance gives them more"):

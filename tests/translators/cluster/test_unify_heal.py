@@ -144,8 +144,13 @@ async def test_of_two_copies_with_the_same_bytes_one_goes_and_others_wait_for_a_
         assert double == Finding("double", b"/d/on0", ("c0", "c1"), double.note)
         assert re.fullmatch(r"c0 has the one that is read; c0: 5 bytes of [\d: -]+; c1: 7 bytes of .+", double.note)
         assert bench.holders("on0") == [0]
+    async with unified(disks=disks) as bench:
+        assert await bench.read("d/on0") == b"d/on0"
+        assert bench.top.health == "up, two disks may have different versions of a file (heal shows both)"
         assert await healed(bench, keep="c1", below=b"/d/on0") == []
         assert await bench.read("d/on0") == b"differs"
+        assert await healed(bench) == []
+        assert bench.top.health == "up"
         assert breaches(disks) == []
 
 

@@ -262,36 +262,41 @@ async def _list(members: Members) -> list[Disk] | None:
 
 
 async def _on_namespace(members: Members) -> Xdata:
-    keys = (members.disks_key, members.lost_key, members.few_key, members.milestones_key)
+    keys = (members.disks_key, *members.note_keys, members.milestones_key)
     found = (await members.namespace.lookup(members.own_call(dict.fromkeys(keys, 0)), ROOT_LOC)).xdata or {}
     members.may_have_lost = bool(found.get(members.lost_key))
     members.has_too_few_copies = bool(found.get(members.few_key))
+    members.may_have_doubles = bool(found.get(members.doubles_key))
     return found
 
 
 async def note_lost(members: Members) -> None:
     """Every later program tells that files may be lost, until a heal finds all."""
-    if not members.may_have_lost:
-        await members.namespace.setxattr(members.own_call(), ROOT_LOC, {members.lost_key: b"1"})
-        members.may_have_lost = True
+    members.may_have_lost = await _note(members, members.lost_key, members.may_have_lost, True)
 
 
 async def nothing_is_lost(members: Members) -> None:
     """A heal has found all files."""
-    if members.may_have_lost:
-        await members.namespace.removexattr(members.own_call(), ROOT_LOC, members.lost_key)
-        members.may_have_lost = False
+    members.may_have_lost = await _note(members, members.lost_key, members.may_have_lost, False)
 
 
 async def note_too_few_copies(members: Members, are_too_few: bool) -> None:
     """Note whether files have fewer copies than their pattern asks for. Every later program then tells it."""
-    if are_too_few == members.has_too_few_copies:
-        return
-    if are_too_few:
-        await members.namespace.setxattr(members.own_call(), ROOT_LOC, {members.few_key: b"1"})
-    else:
-        await members.namespace.removexattr(members.own_call(), ROOT_LOC, members.few_key)
-    members.has_too_few_copies = are_too_few
+    members.has_too_few_copies = await _note(members, members.few_key, members.has_too_few_copies, are_too_few)
+
+
+async def note_doubles(members: Members, are_there: bool) -> None:
+    """The same for files of which two children have different versions."""
+    members.may_have_doubles = await _note(members, members.doubles_key, members.may_have_doubles, are_there)
+
+
+async def _note(members: Members, key: str, before: bool, now: bool) -> bool:
+    """Set or remove a note on the root of the namespace. Returns `now`."""
+    if now and not before:
+        await members.namespace.setxattr(members.own_call(), ROOT_LOC, {key: b"1"})
+    elif before and not now:
+        await members.namespace.removexattr(members.own_call(), ROOT_LOC, key)
+    return now
 
 
 # --- the ids on the roots --------------------------------------------------------------------------------------------

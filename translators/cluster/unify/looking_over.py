@@ -25,7 +25,7 @@ from .adopting import adopt_directory, adopt_file
 from .copying import STAGING, clear_staging
 from .hidden import is_hidden
 from .holders import find
-from .known_disks import note_lost, note_too_few_copies, nothing_is_lost
+from .known_disks import note_doubles, note_lost, note_too_few_copies, nothing_is_lost
 from .labels import Label, label_of, write_label
 from .locking import locked
 from .looking import look_at_disks
@@ -105,9 +105,13 @@ class LookingOver:
             with suppress(OSError):
                 await note_too_few_copies(members, True)
         is_complete = self.change and self.below == b"/" and not members.children_away and self.is_spare is None
-        if is_complete and not any(each.kind in ("lost", "failed") for each in self.found):
+        kinds = {each.kind for each in self.found}
+        if is_complete and kinds.isdisjoint(("lost", "failed")):
             with suppress(OSError):
                 await nothing_is_lost(members)
+        if self.change and ("double" in kinds or (is_complete and "failed" not in kinds)):
+            with suppress(OSError):
+                await note_doubles(members, "double" in kinds)
         return self.found
 
     async def _look_to_adopt(self) -> bool:

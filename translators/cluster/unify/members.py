@@ -73,10 +73,13 @@ class Members:
         """An xattr of the namespace's root, there while `may_have_lost` is true."""
         self.few_key = f"trusted.volgraph.disks-few.{unify.name}"
         """An xattr of the namespace's root, there while `has_too_few_copies` is true."""
+        self.doubles_key = f"trusted.volgraph.disks-doubles.{unify.name}"
+        """An xattr of the namespace's root, there while `may_have_doubles` is true."""
         self.milestones_key = f"trusted.volgraph.disks-milestones.{unify.name}"
         self.milestone_key = f"trusted.volgraph.disk-milestone.{unify.name}"
         """The xattrs of the namespace's root and of a child's root that tell how far each has come."""
-        of_disks = (self.disks_key, self.disk_key, self.lost_key, self.few_key, self.milestones_key, self.milestone_key)
+        self.note_keys = (self.lost_key, self.few_key, self.doubles_key)
+        of_disks = (self.disks_key, self.disk_key, *self.note_keys, self.milestones_key, self.milestone_key)
         self.own_keys = frozenset((self.intent_key, self.label_key, self.debt_key, *of_disks))
         """Callers can neither see nor change these."""
         self.inodes: Inodes[InodeState] = Inodes(InodeState)
@@ -114,6 +117,8 @@ class Members:
         """A disk was given up or a file was found lost, and no heal has found since that all files are there."""
         self.has_too_few_copies = False
         """Files were entered from a single disk though their pattern names a mirror, and no `balance` has moved all."""
+        self.may_have_doubles = False
+        """A heal has found a file with other bytes on two children, and none has found since that there is none."""
         self.kept_out: dict[str, str] = {}
         """By the name of a child that is up and takes no part, the reason."""
         self.namespace_trusted = False

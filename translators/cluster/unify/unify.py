@@ -250,7 +250,7 @@ class Unify(OnePlace):
     @property
     def health(self) -> str:
         """For people: `up` or `down`; what is wrong with the namespace; which children are being emptied; and
-        whether files are lost."""
+        whether files are lost, or there twice."""
         troubles = [self._trouble().removeprefix(f"{self.name}: ").replace(",", "")]  # a comma would divide it
         troubles += filter(None, map(self._told_of_drained, sorted(self.members.draining - self.members.left_out)))
         troubles += [
@@ -259,6 +259,8 @@ class Unify(OnePlace):
         ]
         if self.members.may_have_lost:
             troubles.append("files may be lost (heal lists them)")
+        if self.members.may_have_doubles:
+            troubles.append("two disks may have different versions of a file (heal shows both)")
         if self.members.has_too_few_copies:
             troubles.append("files that a disk had before have too few copies (balance gives them more)")
         return ", ".join(filter(None, [self.state.value, *troubles]))
