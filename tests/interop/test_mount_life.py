@@ -23,6 +23,7 @@ from tests.interop.mounts import (
     PATIENCE,
     VOLGRAPH,
     abort,
+    bricks,
     failed,
     mirror,
     mounted,
@@ -31,6 +32,7 @@ from tests.interop.mounts import (
     python,
     served,
     volgraph,
+    volume,
 )
 
 pytestmark = pytest.mark.interop
@@ -251,8 +253,15 @@ def test_status_takes_the_directory_of_the_mount(folder: Path) -> None:
         assert status.startswith("degraded: copy b is away")
         assert f"volgraph heal {mount.spec}" in status
         (folder / "a").rename(folder / "lost too")
-        volgraph("status", mount.path)
-        time.sleep(1.2)  # the kernel asks again
+        assert volgraph("status", mount.path).stdout.startswith("down: ")
+
+
+def test_a_mount_whose_volume_was_never_up_is_not_said_to_be_killed(folder: Path) -> None:
+    pool = bricks("abc") + volume("pool", "cluster/unify", {"namespace": "c"}, "a", "b")
+    with volgraph_library.open_sync(pool.format(folder=folder)) as vol:
+        vol.write_bytes("/f", b"text")
+    shutil.rmtree(folder / "c")
+    with mounted(folder, spec=pool) as mount:  # with an empty directory in place of the names
         assert f"`volgraph status {mount.spec}` tells why" in volgraph("status", mount.path).stderr
         mount.process.kill()
         mount.process.wait()
