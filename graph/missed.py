@@ -120,7 +120,7 @@ class Stood:
             return iatt.is_dir
         if self.size == _EMPTY:
             return iatt.size == 0
-        if iatt.is_symlink:  # nobody can edit one
+        if iatt.is_symlink:  # a symlink cannot be edited in place, so its time does not matter
             return True
         return any(
             iatt.size == size and abs(iatt.mtime_ns - ahead_ns - mtime_ns) <= CLOCKS_DIFFER_NS

@@ -256,7 +256,7 @@ def test_status_takes_the_directory_of_the_mount(folder: Path) -> None:
         assert volgraph("status", mount.path).stdout.startswith("down: ")
 
 
-def test_a_mount_whose_volume_was_never_up_is_not_said_to_be_killed(folder: Path) -> None:
+def test_a_mount_whose_volume_was_never_up_is_said_to_be_killed_only_when_it_is(folder: Path) -> None:
     pool = bricks("abc") + volume("pool", "cluster/unify", {"namespace": "c"}, "a", "b")
     with volgraph_library.open_sync(pool.format(folder=folder)) as vol:
         vol.write_bytes("/f", b"text")

@@ -252,6 +252,16 @@ async def healed(bench: Bench) -> None:
     assert not any(bench.marks())
 
 
+async def kill_heal_at(bench: Bench, fop: str) -> None:
+    """Begin a heal, and cancel it when it asks the second copy for this fop."""
+    gate = Gate(bench.switches[1], fop)
+    async with anyio.create_task_group() as group:
+        group.start_soon(afr_of(bench).heal)
+        await gate.arrival()
+        group.cancel_scope.cancel()
+    gate.open()
+
+
 def locks_left(bench: Bench) -> int:
     """Locks held and requests that wait, on all bricks."""
     return sum(brick.locks.held + brick.locks.waiting for brick in bench.bricks)

@@ -13,7 +13,17 @@ import anyio
 import anyio.lowlevel
 import pytest
 
-from tests.translators.cluster.bench import Bench, Gate, Switch, afr_of, clients, healed, locks_left, mirror
+from tests.translators.cluster.bench import (
+    Bench,
+    Gate,
+    Switch,
+    afr_of,
+    clients,
+    healed,
+    kill_heal_at,
+    locks_left,
+    mirror,
+)
 from tests.translators.cluster.identity_bench import disks
 from tests.translators.cluster.identity_bench import mirror as known_mirror
 from volgraph.graph import Call, Fd, Flock, Loc, LockCommand, NewAttributes, fail
@@ -193,12 +203,7 @@ async def test_a_heal_that_is_cancelled_leaves_no_lock(fop: str) -> None:
 async def test_what_a_killed_heal_has_left_is_no_edit_by_a_person(fop: str, before: bytes) -> None:
     async with mirror() as bench:
         await behind(bench, before)
-        gate = Gate(bench.switches[1], fop)
-        async with anyio.create_task_group() as group:
-            group.start_soon(afr_of(bench).heal)
-            await gate.arrival()
-            group.cancel_scope.cancel()
-        gate.open()
+        await kill_heal_at(bench, fop)
         with bench.without(1):
             await write_all(bench, b"written after the heal was killed")
         await healed(bench)
@@ -213,12 +218,7 @@ async def test_a_persons_edit_of_a_file_that_a_killed_heal_has_made_is_kept(monk
     async with mirror() as bench:
         await behind(bench, b"")
         gfid, disk = (await bench.find("f0")).gfid, bench.bricks[1]
-        gate = Gate(bench.switches[1], "fsync")
-        async with anyio.create_task_group() as group:
-            group.start_soon(afr_of(bench).heal)
-            await gate.arrival()
-            group.cancel_scope.cancel()
-        gate.open()
+        await kill_heal_at(bench, "fsync")
         written = await disk.writev(Call(), Fd(gfid), WEEK, 0)
         await disk.setattr(Call(), Loc(gfid), NewAttributes(mtime_ns=written.post.mtime_ns + 60 * 10**9))
         await healed(bench)

@@ -12,7 +12,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.translators.cluster.bench import Bench, Gate, Switch, afr_of, healed, mirror
+from tests.translators.cluster.bench import Bench, Gate, Switch, afr_of, healed, kill_heal_at, mirror
 from volgraph.graph import ROOT_GFID, Loc, NewAttributes, fail
 from volgraph.graph.whole_files import CONTENTS_KEY
 from volgraph.translators.cluster.afr import Afr
@@ -69,12 +69,7 @@ async def test_a_file_that_is_removed_after_a_killed_heal_does_not_come_back(mon
     monkeypatch.setattr(unbroken, "END_SECONDS", 0.0)
     async with mirror() as bench:
         await without_last(bench)
-        gate = Gate(bench.switches[1], "fsync")
-        async with anyio.create_task_group() as group:
-            group.start_soon(afr_of(bench).heal)
-            await gate.arrival()
-            group.cancel_scope.cancel()
-        gate.open()
+        await kill_heal_at(bench, "fsync")
         assert len(bench.bricks[1].image()) > len(NAMES)
         with bench.without(1):
             for name in NAMES[1:]:

@@ -120,7 +120,7 @@ async def test_a_file_without_a_label_that_two_children_have_is_not_read_and_is_
     async with unified() as bench:
         await bench.write("a", b"x")
         await put(bench, bench.gates[1], "a", (await bench.find("a")).gfid)
-        await bench.namespace.removexattr(bench.call, Loc((await bench.find("a")).gfid), bench.top.members.label_key)
+        await bench.namespace.removexattr(bench.call, Loc((await bench.find("a")).gfid), bench.top.members.keys.label)
         bench.top.members.inodes.clear()
         assert (await bench.find("a")).is_file
         with pytest.raises(OSError, match="c0 and c1") as caught:
@@ -268,5 +268,5 @@ async def test_a_damaged_intent_is_eio() -> None:
     async with unified() as bench:
         await bench.write("a", b"x")
         gfid = (await bench.find("a")).gfid
-        await bench.namespace.setxattr(bench.call, Loc(gfid), {bench.top.members.intent_key: b"nonsense"})
+        await bench.namespace.setxattr(bench.call, Loc(gfid), {bench.top.members.keys.intent: b"nonsense"})
         assert await error_of(bench.find("a")) == errno.EIO

@@ -152,7 +152,7 @@ async def test_xattrs_of_a_new_object_go_where_its_xattrs_live() -> None:
 
         assert bench.disks.children[0].image()["/f"].xattrs == {"user.a": b"1"}
         assert len(bench.disks.children[0].marks()) == 1
-        assert list(bench.disks.namespace.image()["/f"].xattrs) == [bench.top.members.label_key]
+        assert list(bench.disks.namespace.image()["/f"].xattrs) == [bench.top.members.keys.label]
         assert bench.disks.namespace.image()["/d"].xattrs == {"user.d": b"2"}
         assert [store.image()["/d"].xattrs for store in bench.disks.children] == [{}, {}]
 
@@ -171,7 +171,7 @@ async def test_xattrs_and_counters_of_a_file_live_on_its_holder_and_of_a_directo
 
         names, holder = bench.disks.namespace.image(), bench.disks.children[0].image()
         assert (holder["/f"].xattrs, holder["/d"].xattrs) == ({"user.k": b"v"}, {})
-        assert (list(names["/f"].xattrs), names["/d"].xattrs) == ([bench.top.members.label_key], {"user.k": b"v"})
+        assert (list(names["/f"].xattrs), names["/d"].xattrs) == ([bench.top.members.keys.label], {"user.k": b"v"})
         assert [len(store.marks()) for store in (*bench.disks.children, bench.disks.namespace)] == [1, 0, 1]
 
         asking = bench.call.with_xdata({"trusted.afr.x": 12})
@@ -294,7 +294,7 @@ async def test_statfs_is_the_sum_over_the_children() -> None:
 
 async def test_the_intent_key_is_neither_shown_nor_taken_from_callers() -> None:
     async with unified() as bench:
-        key, root = bench.top.members.intent_key, Loc(ROOT_GFID)
+        key, root = bench.top.members.keys.intent, Loc(ROOT_GFID)
         for refused in (
             lambda: bench.top.setxattr(bench.call, root, {key: b"x"}),
             lambda: bench.top.removexattr(bench.call, root, key),

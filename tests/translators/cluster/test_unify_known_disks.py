@@ -141,7 +141,7 @@ async def test_a_volume_of_the_first_release_gets_its_ids_once_all_children_are_
     as_released(disks)
     async with unified(disks=disks, off=[1]) as bench:
         assert await bench.read("on0") == b"on0"
-        assert disks.namespace.root.xattrs.get(bench.top.members.disks_key) is None
+        assert disks.namespace.root.xattrs.get(bench.top.members.keys.disk_list) is None
     async with unified(disks=disks) as bench:
         assert await bench.tree() == {"d": None, "on0": b"on0", "on1": b"on1"}
     disks.children[1] = MemoryStore()
@@ -170,12 +170,12 @@ async def test_callers_neither_see_nor_change_the_ids() -> None:
         members = bench.top.members
         assert (await bench.top.getxattr(bench.call, ROOT_LOC, None)).values == {}
         listed = await bench.top.lookup(bench.call.with_xdata({"list-xattr": 1}), ROOT_LOC)
-        assert members.own_keys.isdisjoint(listed.xdata or {})
-        assert await error_of(bench.top.getxattr(bench.call, ROOT_LOC, members.disks_key)) == errno.ENODATA
+        assert members.keys.all.isdisjoint(listed.xdata or {})
+        assert await error_of(bench.top.getxattr(bench.call, ROOT_LOC, members.keys.disk_list)) == errno.ENODATA
         with pytest.raises(PermissionError):
-            await bench.top.setxattr(bench.call, ROOT_LOC, {members.disk_key: b"x"})
+            await bench.top.setxattr(bench.call, ROOT_LOC, {members.keys.disk_id: b"x"})
         with pytest.raises(PermissionError):
-            await bench.top.removexattr(bench.call, ROOT_LOC, members.disks_key)
+            await bench.top.removexattr(bench.call, ROOT_LOC, members.keys.disk_list)
 
 
 # --- the verdict -----------------------------------------------------------------------------------------------------

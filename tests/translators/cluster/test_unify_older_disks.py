@@ -87,12 +87,17 @@ async def test_a_disk_from_a_backup_is_not_read_until_a_person_accepts_it(tmp_pa
         assert await vol.read_bytes("x.b") == b"old"
 
 
-@pytest.mark.anyio
-async def test_a_namespace_from_a_backup_is_refused_and_can_be_built_anew(tmp_path: Path) -> None:
+async def with_old_namespace(tmp_path: Path) -> None:
+    """The disks have `x.a` and `x.b`; the namespace is from before `x.b`."""
     await write(pool(tmp_path), x_a=b"a")
     backup(tmp_path, "names")
     await write(pool(tmp_path), x_b=b"b")
     swap(tmp_path, "names")
+
+
+@pytest.mark.anyio
+async def test_a_namespace_from_a_backup_is_refused_and_can_be_built_anew(tmp_path: Path) -> None:
+    await with_old_namespace(tmp_path)
     await assert_namespace_is_refused(pool(tmp_path))
 
     shutil.rmtree(tmp_path / "names")
@@ -103,10 +108,7 @@ async def test_a_namespace_from_a_backup_is_refused_and_can_be_built_anew(tmp_pa
 
 @pytest.mark.anyio
 async def test_an_old_namespace_that_a_person_has_emptied_is_built_anew(tmp_path: Path) -> None:
-    await write(pool(tmp_path), x_a=b"a")
-    backup(tmp_path, "names")
-    await write(pool(tmp_path), x_b=b"b")
-    swap(tmp_path, "names")
+    await with_old_namespace(tmp_path)
     (tmp_path / "names" / "x.a").unlink()
     await adopt(pool(tmp_path))
     async with volgraph.open(pool(tmp_path)) as vol:

@@ -99,7 +99,7 @@ async def _enter(members: Members, child: Translator, loc: Loc, iatt: Iatt) -> N
         await namespace.link(call, Loc(iatt.gfid), loc)
         return
     label = Label(members.disk_of(child), iatt.size, iatt.mtime_ns) if members.disk_of(child) else None
-    xattrs = {} if label is None else {members.label_key: label.encode()}
+    xattrs = {} if label is None else {members.keys.label: label.encode()}
     making = members.own_call({"gfid-req": iatt.gfid, **xattrs})
     if iatt.is_symlink:
         target = (await child.readlink(call, Loc(iatt.gfid), TARGET_BYTES_MAX)).target

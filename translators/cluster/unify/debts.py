@@ -63,7 +63,7 @@ async def owe(members: Members, debt: Debt) -> None:
     """Write a debt down. The caller holds the locks of the names, and has not changed them yet."""
     for _ in range(ATTEMPTS_MAX):
         name = f"{debt.gfid.hex()}.{members.unify.seams.new_gfid().hex()}".encode()
-        call = members.own_call({"gfid-req": members.unify.seams.new_gfid(), members.debt_key: debt.encode()})
+        call = members.own_call({"gfid-req": members.unify.seams.new_gfid(), members.keys.debt: debt.encode()})
         try:
             folder = await _folder(members)
             await members.namespace.mknod(call, Loc(parent=folder, name=name), stat.S_IFREG | 0o600, 0, 0)
@@ -115,9 +115,9 @@ async def read_debts(members: Members, folder: Gfid, gfid: Gfid | None = None) -
         if gfid is not None and not entry.name.startswith(gfid.hex().encode()):
             continue
         with suppress(FileNotFoundError):
-            call = members.own_call({members.debt_key: 0})
+            call = members.own_call({members.keys.debt: 0})
             reply = await members.namespace.lookup(call, Loc(parent=folder, name=entry.name))
-            debt = Debt.decode(bytes((reply.xdata or {}).get(members.debt_key) or b""))
+            debt = Debt.decode(bytes((reply.xdata or {}).get(members.keys.debt) or b""))
             if debt is not None:
                 found[entry.name] = debt
     return found

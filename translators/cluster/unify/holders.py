@@ -101,9 +101,9 @@ async def entry_at(members: Members, call: Call, loc: Loc) -> LookedUp:
     """The namespace's answer alone."""
     if is_hidden(loc):
         raise fail(errno.ENOENT, loc.name)
-    asked = {**(for_one_node(call).xdata or {}), members.intent_key: 0, members.label_key: 0}
+    asked = {**(for_one_node(call).xdata or {}), members.keys.intent: 0, members.keys.label: 0}
     entry = await members.namespace.lookup(call.with_xdata(asked), loc)
-    intent = members.journal.under_way.get(entry.iatt.gfid) or (entry.xdata or {}).get(members.intent_key)
+    intent = members.journal.under_way.get(entry.iatt.gfid) or (entry.xdata or {}).get(members.keys.intent)
     if intent:
         raise Unsettled(entry.iatt.gfid, Intent.decode(intent))
     return entry

@@ -119,7 +119,7 @@ async def declare(members: Members, gfid: Gfid, intent: Intent) -> None:
     if for_journal and await members.journal.add(gfid, raw):
         return
     try:
-        await members.namespace.setxattr(members.own_call(), Loc(gfid), {members.intent_key: raw}, os.XATTR_CREATE)
+        await members.namespace.setxattr(members.own_call(), Loc(gfid), {members.keys.intent: raw}, os.XATTR_CREATE)
     except FileExistsError:
         raise Unsettled(gfid, await intent_on(members, gfid) or intent) from None
 
@@ -131,7 +131,7 @@ async def withdraw(members: Members, gfid: Gfid) -> None:
         await members.journal.remove(gfid)
     else:
         try:
-            await members.namespace.removexattr(members.own_call(), Loc(gfid), members.intent_key)
+            await members.namespace.removexattr(members.own_call(), Loc(gfid), members.keys.intent)
         except OSError:
             return
     members.inodes[gfid].has_intent = False
@@ -140,12 +140,12 @@ async def withdraw(members: Members, gfid: Gfid) -> None:
 async def intent_on(members: Members, gfid: Gfid) -> Intent | None:
     """The intent on an object; None if there is no intent, or no such object."""
     try:
-        entry = await members.namespace.lookup(members.own_call({members.intent_key: 0}), Loc(gfid))
+        entry = await members.namespace.lookup(members.own_call({members.keys.intent: 0}), Loc(gfid))
     except OSError as error:
         if error.errno in ABSENT:
             return None
         raise
-    raw = members.journal.under_way.get(gfid) or (entry.xdata or {}).get(members.intent_key)
+    raw = members.journal.under_way.get(gfid) or (entry.xdata or {}).get(members.keys.intent)
     return Intent.decode(raw) if raw else None
 
 
@@ -157,7 +157,7 @@ async def hand_over(members: Members) -> None:
     for gfid, raw in left:
         try:
             if _is_whole(raw):
-                values = {members.intent_key: raw}
+                values = {members.keys.intent: raw}
                 await members.namespace.setxattr(members.own_call(), Loc(gfid), values, os.XATTR_CREATE)
         except OSError as error:
             if error.errno == errno.EROFS:  # nothing can be completed now

@@ -168,8 +168,8 @@ async def recognise(members: Members) -> None:
 
 
 async def _refuse_older_namespace(members: Members, roots: Roots) -> None:
-    """It would hide new files, undo renames, and remove files for debts that no longer hold. An empty one does none of
-    that."""
+    """EIO if the namespace is older than a disk. It would hide new files, undo renames, and remove files for debts that
+    are paid. An empty namespace is not refused here: `heal --adopt` builds it anew."""
     if roots.is_namespace_older and not await is_empty(members.namespace, members.own_call()):
         raise fail(
             errno.EIO,
@@ -258,36 +258,36 @@ async def read_draining(members: Members) -> None:
 
 
 async def _list(members: Members) -> list[Disk] | None:
-    return decoded((await _on_namespace(members)).get(members.disks_key))
+    return decoded((await _on_namespace(members)).get(members.keys.disk_list))
 
 
 async def _on_namespace(members: Members) -> Xdata:
-    keys = (members.disks_key, *members.note_keys, members.milestones_key)
-    found = (await members.namespace.lookup(members.own_call(dict.fromkeys(keys, 0)), ROOT_LOC)).xdata or {}
-    members.may_have_lost = bool(found.get(members.lost_key))
-    members.has_too_few_copies = bool(found.get(members.few_key))
-    members.may_have_doubles = bool(found.get(members.doubles_key))
+    asking = members.own_call(dict.fromkeys(members.keys.of_namespace, 0))
+    found = (await members.namespace.lookup(asking, ROOT_LOC)).xdata or {}
+    members.may_have_lost = bool(found.get(members.keys.lost))
+    members.has_too_few_copies = bool(found.get(members.keys.few))
+    members.may_have_doubles = bool(found.get(members.keys.doubles))
     return found
 
 
 async def note_lost(members: Members) -> None:
     """Every later program tells that files may be lost, until a heal finds all."""
-    members.may_have_lost = await _note(members, members.lost_key, members.may_have_lost, True)
+    members.may_have_lost = await _note(members, members.keys.lost, members.may_have_lost, True)
 
 
 async def nothing_is_lost(members: Members) -> None:
     """A heal has found all files."""
-    members.may_have_lost = await _note(members, members.lost_key, members.may_have_lost, False)
+    members.may_have_lost = await _note(members, members.keys.lost, members.may_have_lost, False)
 
 
 async def note_too_few_copies(members: Members, are_too_few: bool) -> None:
     """Note whether files have fewer copies than their pattern asks for. Every later program then tells it."""
-    members.has_too_few_copies = await _note(members, members.few_key, members.has_too_few_copies, are_too_few)
+    members.has_too_few_copies = await _note(members, members.keys.few, members.has_too_few_copies, are_too_few)
 
 
 async def note_doubles(members: Members, are_there: bool) -> None:
     """The same for files of which two children have different versions."""
-    members.may_have_doubles = await _note(members, members.doubles_key, members.may_have_doubles, are_there)
+    members.may_have_doubles = await _note(members, members.keys.doubles, members.may_have_doubles, are_there)
 
 
 async def _note(members: Members, key: str, before: bool, now: bool) -> bool:
@@ -306,10 +306,10 @@ async def _read(members: Members) -> Roots:
     """The namespace first: what it has noted of a disk is true of every later answer of that disk."""
     told = await _on_namespace(members)
     up = [child for child in members.children if child.state is State.UP]
-    asking = members.own_call({members.disk_key: 0, members.milestone_key: 0})
+    asking = members.own_call({members.keys.disk_id: 0, members.keys.milestone: 0})
     outcomes = await fan_out(up, Translator.lookup, asking, ROOT_LOC)
     return Roots(
-        decoded(told.get(members.disks_key)),
+        decoded(told.get(members.keys.disk_list)),
         Notes.read(members, told),
         {each.child.name: _id_of(members, each) for each in outcomes if each.ok},
         {each.child.name: number_on_disk(members, each.reply.xdata) for each in outcomes if each.ok},
@@ -318,7 +318,7 @@ async def _read(members: Members) -> Roots:
 
 
 def _id_of(members: Members, outcome: Outcome[LookedUp]) -> str:
-    raw = (outcome.reply.xdata or {}).get(members.disk_key)
+    raw = (outcome.reply.xdata or {}).get(members.keys.disk_id)
     return bytes(raw).hex() if isinstance(raw, (bytes, bytearray, memoryview)) else ""
 
 
@@ -392,9 +392,9 @@ async def _catch_up(members: Members, name: str, notes: Notes) -> None:
 async def _give_id(members: Members, name: str) -> str:
     child = next(child for child in members.children if child.name == name)
     id = members.new_id()
-    await child.setxattr(members.own_call(), ROOT_LOC, {members.disk_key: bytes.fromhex(id)})
+    await child.setxattr(members.own_call(), ROOT_LOC, {members.keys.disk_id: bytes.fromhex(id)})
     return id
 
 
 async def _write(members: Members, disks: Collection[Disk]) -> None:
-    await members.namespace.setxattr(members.own_call(), ROOT_LOC, {members.disks_key: encoded(disks)})
+    await members.namespace.setxattr(members.own_call(), ROOT_LOC, {members.keys.disk_list: encoded(disks)})

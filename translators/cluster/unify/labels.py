@@ -34,7 +34,7 @@ class Label:
     @classmethod
     def of(cls, members: Members, entry: LookedUp) -> Label | None:
         """The label of a stand-in. None if there is none, or if a later version of volgraph has written it."""
-        raw = bytes((entry.xdata or {}).get(members.label_key) or b"")
+        raw = bytes((entry.xdata or {}).get(members.keys.label) or b"")
         if len(raw) != _LABEL.size or raw[0] != _VERSION:
             return None
         _, disk, size, mtime_ns = _LABEL.unpack(raw)
@@ -56,7 +56,7 @@ async def set_label(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt
     """Write what the holder says. Its disk must have an id."""
     members.change.resolve(None)
     label = Label(members.disk_of(holder), iatt.size, iatt.mtime_ns)
-    await members.namespace.setxattr(members.brief, Loc(gfid), {members.label_key: label.encode()})
+    await members.namespace.setxattr(members.brief, Loc(gfid), {members.keys.label: label.encode()})
 
 
 async def write_label(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> None:
@@ -68,7 +68,7 @@ async def write_label(members: Members, gfid: Gfid, holder: Translator, iatt: Ia
 
 async def label_of(members: Members, gfid: Gfid) -> Label | None:
     """What the label says now. ENOENT, ESTALE."""
-    return Label.of(members, await members.namespace.lookup(members.own_call({members.label_key: 0}), Loc(gfid)))
+    return Label.of(members, await members.namespace.lookup(members.own_call({members.keys.label: 0}), Loc(gfid)))
 
 
 async def label_written(members: Members, fd: Fd, holder: Translator) -> None:

@@ -187,7 +187,7 @@ class LookingOver:
             if is_hidden(loc):
                 continue
             try:
-                reply = await members.namespace.lookup(members.own_call({members.label_key: 0}), loc)
+                reply = await members.namespace.lookup(members.own_call({members.keys.label: 0}), loc)
             except OSError as error:
                 if error.errno == errno.ENOENT or (error.errno == errno.ENODATA and is_of_disk(loc)):
                     continue

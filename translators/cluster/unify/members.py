@@ -20,6 +20,7 @@ from volgraph.graph.tasks import Tasks
 
 from .journal import Journal
 from .leases import Lease, Leases
+from .own_keys import OwnKeys
 from .own_locks import OwnLocks
 
 P = ParamSpec("P")
@@ -59,29 +60,7 @@ class Members:
         self.nodes = (*unify.children, namespace)
         """All members."""
         self.wait_in_any_task = all(node.waits_in_any_task for node in self.nodes)
-        self.intent_key = f"trusted.volgraph.{unify.name}.intent"
-        """The xattr in which intents stand in the namespace (see intents.py)."""
-        self.disks_key = f"trusted.volgraph.disks.{unify.name}"
-        """The xattr of the namespace's root with the list of disks (see known_disks.py)."""
-        self.disk_key = f"trusted.volgraph.disk.{unify.name}"
-        """The xattr of a child's root with its id."""
-        self.label_key = f"trusted.volgraph.{unify.name}.label"
-        """The xattr of a file in the namespace that says which disk has it (see labels.py)."""
-        self.debt_key = f"trusted.volgraph.{unify.name}.debt"
-        """The xattr of a debt (see debts.py)."""
-        self.lost_key = f"trusted.volgraph.disks-lost.{unify.name}"
-        """An xattr of the namespace's root, there while `may_have_lost` is true."""
-        self.few_key = f"trusted.volgraph.disks-few.{unify.name}"
-        """An xattr of the namespace's root, there while `has_too_few_copies` is true."""
-        self.doubles_key = f"trusted.volgraph.disks-doubles.{unify.name}"
-        """An xattr of the namespace's root, there while `may_have_doubles` is true."""
-        self.milestones_key = f"trusted.volgraph.disks-milestones.{unify.name}"
-        self.milestone_key = f"trusted.volgraph.disk-milestone.{unify.name}"
-        """The xattrs of the namespace's root and of a child's root that tell how far each has come."""
-        self.note_keys = (self.lost_key, self.few_key, self.doubles_key)
-        of_disks = (self.disks_key, self.disk_key, *self.note_keys, self.milestones_key, self.milestone_key)
-        self.own_keys = frozenset((self.intent_key, self.label_key, self.debt_key, *of_disks))
-        """Callers can neither see nor change these."""
+        self.keys = OwnKeys(unify.name)
         self.inodes: Inodes[InodeState] = Inodes(InodeState)
         self.leases = Leases(unify, namespace, self.own_call)
         self.brief = Call(pid=OWN_PID, attributes=False)
@@ -154,9 +133,9 @@ class Members:
 
     def without_own(self, xdata: Xdata | None) -> Xdata | None:
         """Extended attributes, as a reply has them, without those of the unify itself."""
-        if not xdata or self.own_keys.isdisjoint(xdata):
+        if not xdata or self.keys.all.isdisjoint(xdata):
             return xdata
-        return {key: value for key, value in xdata.items() if key not in self.own_keys}
+        return {key: value for key, value in xdata.items() if key not in self.keys.all}
 
     # --- which are up ------------------------------------------------------------------------------------------------
 

@@ -52,7 +52,7 @@ class Notes:
 
     @classmethod
     def read(cls, members: Members, xdata: Xdata | None) -> Notes:
-        raw = _raw(xdata, members.milestones_key)
+        raw = _raw(xdata, members.keys.noted_milestones)
         if len(raw) % _NOTE.size != _NUMBER.size:
             return cls()
         return cls(_number(raw[: _NUMBER.size]), dict(_NOTE.iter_unpack(raw[_NUMBER.size :])))
@@ -67,7 +67,7 @@ class Notes:
 
 def number_on_disk(members: Members, xdata: Xdata | None) -> int:
     """From a lookup of a child's root."""
-    return _number(_raw(xdata, members.milestone_key))
+    return _number(_raw(xdata, members.keys.milestone))
 
 
 def _raw(xdata: Xdata | None, key: str) -> bytes:
@@ -102,7 +102,7 @@ async def pass_milestone(members: Members) -> None:
         return
     with suppress(OSError):
         async with list_locked(members):
-            asking = members.own_call({members.milestones_key: 0})
+            asking = members.own_call({members.keys.noted_milestones: 0})
             before = Notes.read(members, (await members.namespace.lookup(asking, ROOT_LOC)).xdata)
             notes = attrs.evolve(before, own=before.own + 1)
             await _write(members, notes)
@@ -133,7 +133,7 @@ async def tell(members: Members, disks: Sequence[Translator], number: int) -> li
 
     async def told(child: Translator) -> bool:
         try:
-            await child.setxattr(members.own_call(), ROOT_LOC, {members.milestone_key: _NUMBER.pack(number)})
+            await child.setxattr(members.own_call(), ROOT_LOC, {members.keys.milestone: _NUMBER.pack(number)})
             await synced(child)
         except OSError:
             return False
@@ -144,4 +144,4 @@ async def tell(members: Members, disks: Sequence[Translator], number: int) -> li
 
 
 async def _write(members: Members, notes: Notes) -> None:
-    await members.namespace.setxattr(members.own_call(), ROOT_LOC, {members.milestones_key: notes.encode()})
+    await members.namespace.setxattr(members.own_call(), ROOT_LOC, {members.keys.noted_milestones: notes.encode()})

@@ -115,9 +115,9 @@ async def _make_file(
     gfid, intent = _wanted_gfid(call), intent_to_make(loc)
     xdata: dict[str, bytes] = {"gfid-req": gfid}
     if not (members.is_alone and await members.journal.add(gfid, intent)):
-        xdata[members.intent_key] = intent
+        xdata[members.keys.intent] = intent
     if disk := members.disks.get(children[0].name):
-        xdata[members.label_key] = label_of_new_file(disk)
+        xdata[members.keys.label] = label_of_new_file(disk)
     entering = call.with_xdata(xdata)
     try:
         entry = await enter(members.namespace, entering)

@@ -236,16 +236,16 @@ class OnePlace(Translator):
         return self._at_fd(call, fd, lambda place, _: place.fxattrop(call, fd, kind, values))
 
     def _refuse_read(self, name: str | None) -> None:
-        if name in self.members.own_keys or name in HEAL_INDEX_KEYS:
+        if name in self.members.keys.all or name in HEAL_INDEX_KEYS:
             raise fail(errno.ENODATA, name)
 
     def _refuse_write(self, keys: Collection[str]) -> None:
-        for key in self.members.own_keys.intersection(keys):
+        for key in self.members.keys.all.intersection(keys):
             raise fail(errno.EPERM, key)
 
     def _without_own(self, reply: Xattrs) -> Xattrs:
-        if not self.members.own_keys.isdisjoint(reply.values):
-            reply.values = {key: value for key, value in reply.values.items() if key not in self.members.own_keys}
+        if not self.members.keys.all.isdisjoint(reply.values):
+            reply.values = {key: value for key, value in reply.values.items() if key not in self.members.keys.all}
         return reply
 
     # --- fops: locks -------------------------------------------------------------------------------------------------

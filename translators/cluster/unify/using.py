@@ -138,9 +138,9 @@ async def _with_lock(
     except OSError as error:
         raise _Moved if error.errno in ABSENT else error from None
     try:
-        asked = members.own_call({members.label_key: 0, members.intent_key: 0})
+        asked = members.own_call({members.keys.label: 0, members.keys.intent: 0})
         entry = await members.namespace.lookup(asked, Loc(gfid))
-        intent, now = (entry.xdata or {}).get(members.intent_key), Label.of(members, entry)
+        intent, now = (entry.xdata or {}).get(members.keys.intent), Label.of(members, entry)
         if (intent and Intent.decode(bytes(intent)).disks) or (now and now.disk) != (label and label.disk):
             raise _Moved
         if isinstance(target, Fd):

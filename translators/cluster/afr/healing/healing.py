@@ -236,9 +236,8 @@ class Healing:
         return await self.run.whereabouts.find(self.child(child), self.call, self.gfid)
 
     def was_written_since_made(self, child: int, source: int) -> bool:
-        """For a copy that a heal has made whole, and that was left before the heal's end. It got the time of its
-        source, and no change through the volume makes it later than that. So with a later time it was written by
-        hand."""
+        """Has a person written a copy that a killed heal has made whole? The heal gave it the time of its source, so a
+        later time counts as an edit. If a caller has set the source's time back since, a version is kept needlessly."""
         return self.copies[child].iatt.mtime_ns > self.copies[source].iatt.mtime_ns + CLOCKS_DIFFER_NS
 
     def chosen(self, versions: Mapping[int, Iatt], groups: Sequence[frozenset[int]]) -> frozenset[int]:
@@ -555,8 +554,8 @@ class Healing:
         return self._on_record
 
     async def _held_by(self, away: Collection[int], kind: Kind) -> OnRecord:
-        """The same, with one more state for copies of a file that take no part: that of a good copy which does not
-        blame them. The blame and the record may be of a witness that was away while they were healed."""
+        """As `on_record`. A copy of a file that is `away` may also hold what a good copy holds that does not blame it:
+        the witness that blames it may have been away while it was healed."""
         missed = await self.on_record()
         if b"" not in missed or kind is Kind.ENTRY:
             return missed
