@@ -86,7 +86,7 @@ def always_on_both(item: Any) -> bool:
     """What is about tasks, timers, sockets or cancellation: the test uses anyio itself, or its file is about the graph
     or the wire, and does. Also what is about locks; and what needs a real GlusterFS, which `make soak` does without."""
     uses_tasks = hasattr(item.module, "anyio") and any(part in ABOUT_TASKS for part in item.path.parts)
-    uses_tasks = uses_tasks or "anyio" in item.function.__code__.co_names
+    uses_tasks = uses_tasks or not {"anyio", "kill_heal_at"}.isdisjoint(item.function.__code__.co_names)
     return uses_tasks or "lock" in item.path.name or "interop" in item.keywords
 
 
