@@ -27,7 +27,7 @@ LISTING_BYTES = 1 << 17
 
 async def unify(scale: Scale) -> Table:
     rows: list[Row] = []
-    fewer = attrs.evolve(scale.fewer(10), turns=min(scale.turns, 8))
+    fewer = attrs.evolve(scale.fewer(10), turns=scale.turns * 3)
     with TemporaryDirectory(prefix="volgraph-bench-", dir=in_memory()) as folder:
         async with AsyncExitStack() as started:
             root = Path(folder)

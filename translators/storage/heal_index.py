@@ -47,7 +47,8 @@ COUNT_VALUE = "glusterfs.xattrop_index_count"
 
 AFR_PREFIX = "trusted.afr."
 MILESTONE_SUFFIX = ".volgraph-milestone"
-NO_COUNTERS = (".volgraph-id", MILESTONE_SUFFIX)
+ID_SUFFIX, ID_BYTES = ".volgraph-id", 16
+NO_COUNTERS = (ID_SUFFIX, MILESTONE_SUFFIX)
 """Keys with these endings are no counters. Afr keeps the identities of its children there, and how far each has
 come."""
 

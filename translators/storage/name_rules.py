@@ -75,8 +75,9 @@ def requested_xattrs(call: Call) -> dict[str, bytes]:
     """The xattrs that a new object has from the start. A text is kept as in C, with a NUL. EINVAL any other value that
     is not bytes."""
     wanted: dict[str, bytes] = {}
-    for key, value in (call.xdata or {}).items():
-        if key.startswith(XATTR_NAMESPACES) and not is_bookkeeping(key) and key != call.asked(PARENT_KEY):
+    xdata = call.xdata or {}
+    for key, value in xdata.items():
+        if key.startswith(XATTR_NAMESPACES) and not is_bookkeeping(key) and key != xdata.get(PARENT_KEY):
             if not isinstance(value, bytes | str):
                 raise fail(errno.EINVAL, key)
             wanted[key] = value.encode() + b"\0" if isinstance(value, str) else bytes(value)

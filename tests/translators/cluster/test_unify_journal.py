@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from random import Random
+from stat import S_IFREG
 
 import anyio
 import pytest
 
 from tests.translators.cluster.unify_bench import Disks, Plan, breaches, error_of, unified
-from volgraph.graph import Gfid
+from volgraph.graph import ROOT_GFID, Call, Gfid, Loc
 from volgraph.translators.cluster.unify.hidden import JOURNAL
+from volgraph.translators.cluster.unify.journal import RECORD_BYTES
 from volgraph.translators.storage.memory import Memory
 from volgraph.translators.storage.memory.sparse import PAGE
 
@@ -91,3 +93,16 @@ async def test_the_end_of_one_change_does_not_wipe_out_the_record_of_the_next() 
                 tasks.start_soon(journal.add, OTHER, b"other")
             contents = bench.disks.namespace.root.names[JOURNAL.name].contents
             assert OTHER in contents.read(0, contents.size)
+
+
+async def test_new_files_that_are_refused_leave_nothing_in_the_journal() -> None:
+    """Else a user without rights could fill the disk of the namespace, and the memory."""
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        await bench.write("a", b"A")
+        for number in range(1, 4):
+            stranger = Call(uid=1000, gid=1000, xdata={"gfid-req": Gfid(bytes([number]) * 16)})
+            with pytest.raises(PermissionError):
+                await bench.top.mknod(stranger, Loc(parent=ROOT_GFID, name=b"new"), S_IFREG | 0o644, 0, 0)
+        assert disks.namespace.root.names[JOURNAL.name].contents.size <= RECORD_BYTES
+    assert ON_DISK not in disks.namespace.image()

@@ -214,7 +214,7 @@ async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp)
     if known is None and label is not None:
         known = members.child_with(label.disk)
         if known is not None and known in members.children_away:
-            why = f"{members.name}: {members.why_away(known)}, and has the contents"
+            why = f"{members.name}: the file is on {known.name}, and {members.why_away(known)}"
             return Found(entry, trouble=fail(errno.ENOTCONN, why), label=label)
     attempts: list[tuple[Callable[..., Awaitable[list[Outcome[LookedUp]]]], Loc]] = [(members.ask_children, loc)]
     if known is not None:  # another child may have an unfinished copy

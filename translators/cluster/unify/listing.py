@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from stat import S_IFDIR, S_IFMT
+from stat import S_IFDIR
 from typing import Any
 
 from volgraph.graph import (
@@ -33,6 +33,8 @@ AT_ONCE_MAX = 64
 WORTH_LISTING, WORTH_LISTING_HERE = 4, 12
 """With so many files for each child, a listing of the children takes less than a question about each file. The second
 number is for disks of this program's own whose files are known."""
+_KIND = 0o170000
+"""The bits of a mode that tell the type."""
 
 
 async def readdirp(members: Members, call: Call, fd: Fd, size: int, offset: int) -> Entries:
@@ -68,7 +70,9 @@ async def _held(members: Members, call: Call, directory: Gfid, entries: Sequence
         if not listing.value.end:
             return {}  # another child may have one of the names, too
         there = {entry.name: entry for entry in listing.value.entries}
-        held |= there | {name: Entry(name, 0) for name in held.keys() & there.keys()}  # on two children
+        if not held.keys().isdisjoint(there):  # on two children
+            there |= {name: Entry(name, 0) for name in held.keys() & there.keys()}
+        held |= there
     return held
 
 
@@ -100,10 +104,10 @@ def _without_attributes(entries: Sequence[Entry], held: Mapping[bytes, Entry]) -
     left = []
     for entry in entries:
         iatt = entry.iatt
-        if iatt is None or (kind := S_IFMT(iatt.st.st_mode)) == S_IFDIR:
+        if iatt is None or (kind := iatt.st.st_mode & _KIND) == S_IFDIR:
             continue  # the namespace's attributes are enough
         there = held.get(entry.name)
-        if there is None or (file := there.iatt) is None or file.gfid != iatt.gfid or S_IFMT(file.st.st_mode) != kind:
+        if there is None or (file := there.iatt) is None or file.gfid != iatt.gfid or file.st.st_mode & _KIND != kind:
             left.append(entry)
         else:
             entry.iatt, entry.xdata = merged(iatt, file), there.xdata

@@ -9,13 +9,10 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from volgraph.graph import ROOT_LOC, State, Translator, Xdata, fan_out
+from volgraph.translators.storage.heal_index import AFR_PREFIX, ID_BYTES, ID_SUFFIX
 
 from .lost_namespace import is_empty
 from .members import Members
-
-PREFIX, SUFFIX = "trusted.afr.", ".volgraph-id"
-"""Of the xattr in which an afr keeps the id of a copy, and behind it those of all its copies."""
-ID_BYTES = 16
 
 
 async def second_copies(members: Members, new: Collection[str]) -> dict[str, str]:
@@ -37,6 +34,7 @@ async def second_copies(members: Members, new: Collection[str]) -> dict[str, str
 
 def _ids_in_mirrors(xattrs: Xdata | None) -> list[list[bytes]]:
     """For each mirror of which this root is a copy: its own id, and then those of all copies."""
-    values = [bytes(value) for key, value in (xattrs or {}).items() if key.startswith(PREFIX) and key.endswith(SUFFIX)]
+    found = (xattrs or {}).items()
+    values = [bytes(value) for key, value in found if key.startswith(AFR_PREFIX) and key.endswith(ID_SUFFIX)]
     lists = [[value[at : at + ID_BYTES] for at in range(0, len(value), ID_BYTES)] for value in values]
     return [ids for ids in lists if ids and any(ids[0]) and ids[0] in ids[1:]]

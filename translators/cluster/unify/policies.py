@@ -60,20 +60,23 @@ class Lottery(Generic[T]):
     def __init__(self, lots: Mapping[T, int]) -> None:
         self._all = sorted(lots, key=lots.__getitem__, reverse=True)
         self._ends = [*accumulate(map(lots.__getitem__, self._all))]
+        self._orders: dict[int, Sequence[T]] = {}
+        """By the place of a winner, what `draw` returns."""
 
-    def draw(self, chance: Random) -> list[T]:
+    def draw(self, chance: Random) -> Sequence[T]:
         """The winner, and then the others by their lots."""
-        order, ends = self._all[:], self._ends
+        ends = self._ends
         place = bisect(ends, chance.random() * ends[-1], 0, len(ends) - 1) if ends[-1] else chance.randrange(len(ends))
-        order.insert(0, order.pop(place))
-        return order
+        if place not in self._orders:
+            self._orders[place] = (self._all[place], *self._all[:place], *self._all[place + 1 :])
+        return self._orders[place]
 
 
 def by_free_space(rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random) -> Sequence[Room]:
     """By chance, in proportion to the free space. This needs no memory: so the files of separate commands are spread,
     too, and all children become full at about the same time. If that child refuses the file, the one with the most free
     space is next."""
-    return Lottery({room: room.free for room in rooms}).draw(chance) if len(rooms) > 1 else rooms
+    return list(Lottery({room: room.free for room in rooms}).draw(chance)) if len(rooms) > 1 else rooms
 
 
 def in_turn(rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random) -> Sequence[Room]:

@@ -30,8 +30,8 @@ class Scheduler:
     members: Members
     policy: Policy
     read_only: Collection[str] = ()
-    turn: int = 0
-    """The number of the child whose turn it is."""
+    last: Translator | None = None
+    """The child that has got the last file."""
     chance: Random = attrs.field(factory=Random)
     _rooms: Mapping[Translator, Room] = {}
     _all: Sequence[Room] = ()
@@ -47,15 +47,18 @@ class Scheduler:
     _known_at: int = 0
     """The number of the newest lease then."""
 
-    def known_order(self, loc: Loc) -> list[Translator] | None:
+    def known_order(self, loc: Loc) -> Sequence[Translator] | None:
         """The same as `order`, if no child has to be asked."""
-        if not self._all_take_files():
+        members = self.members
+        if not self._all or self._all_at != members.turns or members.draining or members.kept_out:
             return None
-        if self._lottery is not None and self.members.last_size <= self._least_free:
+        if not self._are_known(members.children):
+            return None
+        if self._lottery is not None and members.last_size <= self._least_free:
             return self._lottery.draw(self.chance)
         return self._in_order([*self._all[self.turn :], *self._all[: self.turn]], loc)
 
-    async def order(self, loc: Loc, besides: Collection[Translator] = ()) -> list[Translator]:
+    async def order(self, loc: Loc, besides: Collection[Translator] = ()) -> Sequence[Translator]:
         """The children for a new file, the best one first. ENOTCONN if none of them may get it."""
         return (not besides and self.known_order(loc)) or self._in_order(await self._offered(besides), loc)
 
@@ -67,13 +70,6 @@ class Scheduler:
         if members.last_size > self._least_free:
             chosen = sorted(chosen, key=self._is_nearly_full)
         return [members.by_name[room.name] for room in chosen]
-
-    def _all_take_files(self) -> bool:
-        """The usual case: no child is left out, and what `_all` says of them still holds."""
-        members = self.members
-        if len(self._all) < len(members.children) or members.draining or members.kept_out or self.read_only:
-            return False
-        return self._all_at == members.turns and self._are_known(members.children)
 
     async def _offered(self, besides: Collection[Translator]) -> Sequence[Room]:
         """The children that may get a file, beginning with the one whose turn it is."""
@@ -91,8 +87,17 @@ class Scheduler:
         return [rooms[child] for child in in_turn if child.name not in members.draining]
 
     def placed(self, child: Translator) -> None:
-        """The child has got the file."""
-        self.turn = (self.members.children.index(child) + 1) % len(self.members.children)
+        self.last = child
+
+    @property
+    def turn(self) -> int:
+        """The number of the child whose turn it is."""
+        children = self.members.children
+        return 0 if self.last is None else (children.index(self.last) + 1) % len(children)
+
+    @turn.setter
+    def turn(self, number: int) -> None:
+        self.last = self.members.children[number - 1]
 
     async def rooms(self, children: Sequence[Translator]) -> Mapping[Translator, Room]:
         """What is known of these children, not older than some seconds."""

@@ -60,11 +60,12 @@ from .looking_over import Finding, LookingOver
 from .members import Members
 from .milestones import pass_milestone, pass_milestones
 from .missed import place_of_record
+from .new_files import Create, Mknod, Symlink
 from .one_place import OnePlace
 from .paying import is_at, pay
 from .policies import POLICIES, Policy, by_pattern, cases_of, near_first, policy_named, policy_names
 from .schedulers import Scheduler
-from .transaction import read_settled
+from .transaction import change_names, read_settled
 from .using import Opened, closed, opened
 from .verdict import merged_xdata
 
@@ -404,20 +405,23 @@ class Unify(OnePlace):
         return members.tasks.begin(work) if members.wait_in_any_task else members.tasks.start(work)
 
     def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:
-        return self._change(names.create(self.members, self._scheduler, call, loc, flags, mode, umask, fd))
+        new = Create(self.members, self._scheduler, call, loc, flags, mode, umask, fd)
+        return self._change(change_names(self.members, (loc,), new.make))
 
     @property
     def whole_files(self) -> bool:
         return all(node.whole_files for node in self.below)
 
     def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Awaitable[Made]:
-        return self._change(names.mknod(self.members, self._scheduler, call, loc, mode, rdev, umask))
+        new = Mknod(self.members, self._scheduler, call, loc, mode, rdev, umask)
+        return self._change(change_names(self.members, (loc,), new.make))
 
     def mkdir(self, call: Call, loc: Loc, mode: int, umask: int) -> Awaitable[Made]:
         return self._change(names.mkdir(self.members, call, loc, mode, umask))
 
     def symlink(self, call: Call, target: bytes, loc: Loc, umask: int) -> Awaitable[Made]:
-        return self._change(names.symlink(self.members, self._scheduler, call, target, loc, umask))
+        new = Symlink(self.members, self._scheduler, call, loc, target, umask)
+        return self._change(change_names(self.members, (loc,), new.make))
 
     def link(self, call: Call, old: Loc, new: Loc) -> Awaitable[Made]:
         return self._change(names.link(self.members, call, old, new))

@@ -12,12 +12,11 @@ import errno
 from volgraph.graph import ROOT_GFID
 from volgraph.graph.disk import Disk
 
-from ..heal_index import AFR_PREFIX
+from ..heal_index import AFR_PREFIX, ID_SUFFIX
 from ..name_rules import RESERVED_IN_ROOT
 from .metadata import InodeMetadata
 from .places import itself
 
-ID = ".volgraph-id"
 """The attributes by which a mirror knows its copies end so."""
 
 
@@ -32,9 +31,9 @@ def forget_mirrors_if_emptied(disk: Disk, root_fd: int) -> bool:
     metadata, root = InodeMetadata(disk), itself(root_fd)
     try:
         keys = [key for key in metadata.keys(ROOT_GFID, root) if key.startswith(AFR_PREFIX)]
-        if not any(key.endswith(ID) for key in keys):
+        if not any(key.endswith(ID_SUFFIX) for key in keys):
             return False
-        for key in sorted(keys, key=lambda key: key.endswith(ID)):
+        for key in sorted(keys, key=lambda key: key.endswith(ID_SUFFIX)):
             metadata.remove(ROOT_GFID, root, key)
     except OSError as error:
         if error.errno not in (errno.EPERM, errno.EACCES, errno.EROFS):

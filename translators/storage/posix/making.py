@@ -23,6 +23,7 @@ from volgraph.graph import Call, Gfid, Iatt, Loc, fail
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.whole_files import WholeFile
 
+from .. import acl
 from ..heal_index import INDEXES, index_of
 from ..name_rules import check_xattrs, requested_gfid, requested_xattrs
 from .brick import Brick, new_name
@@ -101,7 +102,7 @@ class Making:
 
     def _latest(self, st: os.stat_result, dir_fd: int, name: bytes) -> os.stat_result:
         """The attributes for the reply. `st`: those from before the object had its name."""
-        if self.call.attributes or self.xattrs:  # an access control list changes the mode
+        if self.call.attributes or acl.ACCESS in self.xattrs:  # such a list changes the mode
             return self._stat(dir_fd, name)
         return st
 

@@ -144,7 +144,7 @@ class InodeMetadata:
     def set_all(self, gfid: Gfid, at: Where, values: Mapping[str, bytes], flags: int = 0) -> None:
         """Set several attributes, one after the other; all or none if the store can do that."""
         for key, value in values.items():
-            self.set(gfid, at, key, value, flags)
+            self._set(at, key, value, flags)
 
     def remove(self, gfid: Gfid, at: Where, key: str) -> None:
         """ENODATA."""

@@ -25,7 +25,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.missed import STOOD_KEY, refuse_others, refuse_second_name
-from volgraph.graph.whole_files import WholeFile
+from volgraph.graph.whole_files import CONTENTS_KEY, WholeFile
 
 from ..heal_index import INDEX_OF_GFID
 from ..name_rules import check_name, is_made_by_heal, requested_file, requested_gfid
@@ -109,7 +109,8 @@ class NameFops:
         if kind in (mode_bits.S_IFDIR, mode_bits.S_IFLNK):
             raise fail(errno.EINVAL, os.fsdecode(loc.name))
         if kind == mode_bits.S_IFREG:
-            return ReadyReply(self._make_file(call, loc, mode, umask, requested_file(call)))
+            file = requested_file(call) if CONTENTS_KEY in (call.xdata or ()) else None
+            return ReadyReply(self._make_file(call, loc, mode, umask, file))
         device = rdev if kind in (mode_bits.S_IFCHR, mode_bits.S_IFBLK) else 0
         check_device(device)
 

@@ -278,7 +278,8 @@ class SidecarMetadata(InodeMetadata):
 
     def set_all(self, gfid: Gfid, at: Where, values: Mapping[str, bytes], flags: int = 0) -> None:
         with self.together():
-            super().set_all(gfid, at, values, flags)
+            for key, value in values.items():
+                self.set(gfid, at, key, value, flags)
 
     def remove(self, gfid: Gfid, at: Where, key: str) -> None:
         if not key.startswith("trusted."):

@@ -23,8 +23,8 @@ from types import MappingProxyType
 import attrs
 
 from volgraph.graph.lazy_attrs import frozen
+from volgraph.translators.storage.heal_index import ID_BYTES as ID_BYTES
 
-ID_BYTES = 16
 NO_ID = bytes(ID_BYTES)
 """Stands in place of an id that is missing."""
 FORGOTTEN = "it was forgotten and may have newer files"

@@ -1,0 +1,248 @@
+"""A new file gets its entry in the namespace first, so that only one client makes it. Then it is put on the first child
+that takes it.
+
+The entry is made with its intent. Otherwise a client that meets the entry before the file exists would take the file
+for a lost one.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Awaitable, Sequence
+from contextlib import suppress
+from functools import partial
+
+from volgraph.graph import NULL_GFID, Call, Fd, Gfid, Loc, Made, ReadyReply, State, Translator, fail
+from volgraph.graph.lazy_attrs import define
+from volgraph.graph.whole_files import CONTENTS_KEY, WholeFile
+
+from .finishing import finish
+from .holders import entry_at, lost, object_at
+from .intents import Intent, intent_to_make, withdraw
+from .known_disks import read_draining
+from .labels import label_filled, label_of_new_file, write_label
+from .members import Members
+from .schedulers import Scheduler
+from .strays import in_free_place
+from .using import opened
+from .verdict import ABSENT, merged
+
+NEXT_CHILD = ABSENT | {errno.EEXIST, errno.ENOSPC, errno.EDQUOT, errno.EROFS}
+"""The errnos of a child that has certainly not made a new file, and that do not hold of the next child. ABSENT: it
+lacks the directory, which was made while it was away."""
+NOT_ENTERED = NEXT_CHILD | {errno.EACCES, errno.EPERM, errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS}
+"""The errnos of a namespace that has certainly not made the entry."""
+
+
+@define(eq=False)
+class NewFile:
+    """A file that is being made. Each fop that makes one has a subclass."""
+
+    members: Members
+    scheduler: Scheduler
+    call: Call
+    loc: Loc
+
+    def enter(self, call: Call) -> Awaitable[Made]:
+        """Make the entry in the namespace."""
+        raise NotImplementedError
+
+    def put(self, child: Translator) -> Awaitable[Made]:
+        """Make the file on a child."""
+        raise NotImplementedError
+
+    def was_made(self, gfid: Gfid, child: Translator, since: int) -> None:
+        """The file is complete. `since`: the number of the newest lease when the work began."""
+
+    async def is_taken(self, error: OSError, since: int) -> Made:
+        """The name is not free."""
+        raise error
+
+    async def make(self) -> Made:
+        """All steps. The name must be locked."""
+        members, call, loc = self.members, self.call, self.loc
+        since, journal = members.leases.number, members.journal
+        if members.namespace.state is not State.UP:
+            members.require_up(members.namespace)
+        children = self.scheduler.known_order(loc) or await self.scheduler.order(loc)
+        child, gfid, intent = children[0], wanted_gfid(call), intent_to_make(loc)
+        xdata: dict[str, bytes] = {"gfid-req": gfid}
+        if not (members.is_alone and await journal.add(gfid, intent)):
+            xdata[members.keys.intent] = intent
+        if disk := members.disks.get(child.name):
+            xdata[members.keys.label] = label_of_new_file(disk)
+        try:
+            entry = await self.enter(call.with_xdata(xdata))
+        except OSError as error:
+            if error.errno in NOT_ENTERED:
+                journal.drop(gfid)
+            if error.errno != errno.EEXIST:
+                raise
+            await refuse_unsettled(members, call, loc)
+            return await self.is_taken(error, since)
+        try:
+            if not members.leases.has_all:
+                children = await self._leased_first(children)
+            try:
+                holder, made = children[0], await self._put_safely(children[0])
+            except OSError as refusal:
+                holder, made = await self._put_elsewhere(children, gfid, refusal)
+        except OSError as error:
+            await self._undo(gfid, error)
+            raise
+        if CONTENTS_KEY in (call.xdata or ()):  # no flush follows
+            await label_filled(members, gfid, holder, made.iatt)
+        elif holder is not child:
+            await write_label(members, gfid, holder, made.iatt)
+        await (journal.remove(gfid) if gfid in journal.under_way else withdraw(members, gfid))
+        self.scheduler.placed(holder)
+        members.remember_place(gfid, holder, since)
+        self.was_made(gfid, holder, since)
+        return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
+
+    async def _leased_first(self, children: Sequence[Translator]) -> Sequence[Translator]:
+        """Children at which a mover is at work come last. It may be emptying them: then it must not miss the file."""
+        leased = [child for child in children if await self.members.leases.take(child)]
+        return [*leased, *(child for child in children if child not in leased)]
+
+    def _put_safely(self, child: Translator) -> Awaitable[Made]:
+        """`put`, such that no mover misses the file. ENOSPC: the child is being emptied."""
+        leases = self.members.leases
+        lease = leases.known_since(child, leases.number)
+        if lease is None:
+            return self._put_beside_mover(child)
+        answer = self.put(child)
+        if isinstance(answer, ReadyReply):
+            return answer
+        return lease.counted(answer, partial(self._put_safely, child))
+
+    async def _put_beside_mover(self, child: Translator) -> Made:
+        await read_draining(self.members)
+        if child.name in self.members.draining:
+            raise fail(errno.ENOSPC, f"{child.name} is being emptied")
+        return await self.put(child)
+
+    async def _put_elsewhere(
+        self, children: Sequence[Translator], gfid: Gfid, refusal: OSError
+    ) -> tuple[Translator, Made]:
+        """The first child has refused the file: try the others. If none takes it, this raises the first child's error.
+        If a stray is in the way on every child that has room, it is renamed."""
+        refusals = {children[0]: refusal}
+        await self._require_not_made(children[0], gfid, refusal)
+        for child in children[1:]:
+            try:
+                return child, await self._put_safely(child)
+            except OSError as error:
+                refusals[child] = error
+                await self._require_not_made(child, gfid, error)
+        taken = next((child for child, each in refusals.items() if each.errno == errno.EEXIST), None)
+        if taken is None:
+            raise refusal
+        return taken, await in_free_place(self.members, taken, self.loc, partial(self.put, taken))
+
+    async def _require_not_made(self, child: Translator, gfid: Gfid, refusal: OSError) -> None:
+        """Raise a child's error, unless the child is sure not to have made the file all the same."""
+        if refusal.errno in NEXT_CHILD:
+            return
+        if refusal.errno == errno.EIO:
+            try:
+                await child.lookup(self.members.own_call(), Loc(gfid))
+            except OSError as error:
+                if error.errno in ABSENT:
+                    return
+        raise refusal
+
+    async def _undo(self, gfid: Gfid, error: OSError) -> None:
+        members = self.members
+        with suppress(OSError):
+            if error.errno in NEXT_CHILD:  # no child has the file, also none that is away
+                await members.namespace.unlink(members.own_call(), self.loc)
+                members.journal.drop(gfid)
+            else:
+                await finish(members, gfid, Intent.of(self.loc))
+
+
+@define(eq=False)
+class Create(NewFile):
+    """Without O_EXCL, an existing file is opened on its holder."""
+
+    flags: int
+    mode: int
+    umask: int
+    fd: Fd
+
+    def enter(self, call: Call) -> Awaitable[Made]:
+        return self.members.namespace.mknod(call, self.loc, stat.S_IFREG | stat.S_IMODE(self.mode), 0, self.umask)
+
+    def put(self, child: Translator) -> Awaitable[Made]:
+        return child.create(self.call, self.loc, self.flags | os.O_CREAT | os.O_EXCL, self.mode, self.umask, self.fd)
+
+    def was_made(self, gfid: Gfid, child: Translator, since: int) -> None:
+        self.fd.gfid = gfid
+        opened(self.members, self.fd, self.flags | os.O_CREAT, child, since)
+
+    async def is_taken(self, error: OSError, since: int) -> Made:
+        if self.flags & os.O_EXCL:
+            raise error
+        members, call, loc, fd = self.members, self.call, self.loc, self.fd
+        found = await object_at(members, call.with_xdata(None), loc)
+        if found.is_dir:
+            raise fail(errno.EISDIR, loc.name)
+        if found.holder is None:
+            raise found.trouble or lost(members, found.gfid)
+        holder, parent, xdata = found.holder, found.entry.postparent, None
+        if found.named:
+            made = await holder.create(call, loc, self.flags | os.O_CREAT, self.mode, self.umask, fd)
+            held, xdata = made.iatt, made.xdata
+        else:  # the child was away when the file got this name. Until that debt is paid it has the old name
+            fd.gfid = found.gfid
+            await holder.open(call, Loc(found.gfid), self.flags & ~os.O_CREAT, fd)
+            held = (await holder.fstat(members.own_call(), fd)).iatt
+        self.was_made(held.gfid, holder, since)
+        return Made(merged(found.entry.iatt, held), parent, parent, xdata)
+
+
+@define(eq=False)
+class Mknod(NewFile):
+    """If the call brings the contents of the file, they go to the child. The namespace tells the owner."""
+
+    mode: int
+    rdev: int
+    umask: int
+
+    def enter(self, call: Call) -> Awaitable[Made]:
+        if stat.S_ISREG(self.mode) and (file := WholeFile.of(self.call)) is not None:
+            call = call.with_xdata({**(call.xdata or {}), **WholeFile(b"", file.uid, file.gid).xdata})
+        return self.members.namespace.mknod(call, self.loc, self.mode, self.rdev, self.umask)
+
+    def put(self, child: Translator) -> Awaitable[Made]:
+        return child.mknod(self.call, self.loc, self.mode, self.rdev, self.umask)
+
+
+@define(eq=False)
+class Symlink(NewFile):
+    target: bytes
+    umask: int
+
+    def enter(self, call: Call) -> Awaitable[Made]:
+        return self.members.namespace.symlink(call, self.target, self.loc, self.umask)
+
+    def put(self, child: Translator) -> Awaitable[Made]:
+        return child.symlink(self.call, self.target, self.loc, self.umask)
+
+
+async def refuse_unsettled(members: Members, call: Call, loc: Loc) -> None:
+    """For a new name that is taken. Raise `Unsettled` if the object there has an intent: after the change is completed
+    or undone, the name may be free."""
+    with suppress(FileNotFoundError):
+        await entry_at(members, call.with_xdata(None), loc)
+
+
+def wanted_gfid(call: Call) -> Gfid:
+    """The gfid that the caller has chosen for the new object. EINVAL if there is none."""
+    gfid = call.xdata and call.xdata.get("gfid-req")
+    if not isinstance(gfid, bytes) or len(gfid) != 16 or gfid == NULL_GFID:
+        raise fail(errno.EINVAL, "a new object needs a gfid-req")
+    return gfid if type(gfid) is Gfid else Gfid(gfid)
