@@ -299,18 +299,16 @@ def expecting(gone: Gfid, moved: Gfid | None = None) -> bytes:
 
 def refuse_others(asked: object, gone: Gfid | None, moved: Gfid | None = None) -> None:
     """Raise ESTALE if other objects stand there than the caller expects. A person may have put them into this copy, and
-    they would be lost."""
+    they would be lost.
+
+    That also holds for a rename between two names of one file, which changes nothing. If the caller expects no such
+    second name, this copy has missed its removal. Then both names would stay here, while the others move the file.
+    """
     if not isinstance(asked, bytes) or len(asked) not in (16, 32) or asked == NULL_GFID:
         return
     expected, expected_moved = asked[:16], asked[16:]
     if gone not in (None, expected) or expected_moved not in (b"", NULL_GFID, moved):
         raise fail(errno.ESTALE, "another object stands there on this copy")
-
-
-def refuse_second_name(asked: object, gfid: Gfid) -> None:
-    """The same for a rename between two names of one file, which changes nothing. If the caller expects no such second
-    name, this copy has missed its removal. Then both names would stay here, while the other copies move the file."""
-    refuse_others(asked, gfid, gfid)
 
 
 # --- the value of `volgraph.missed` for getxattr and removexattr of the root ------------------------------------------

@@ -74,6 +74,7 @@ healing: how copies become equal again
     names                heals the names of a directory
     judging_names, nameless    decide what is to stand at each name; give a gfid to files that a person put there
     places, marks_of_moves    put objects at their names, and move them between directories
+    deadlocks            one copy decides where directories wait for each other
     removed_directories    forgets what copies missed in directories that are gone
     contents             heals bytes and attributes
     stand_ins, number_of_copies    say which copies hold no bytes; give each file as many copies as are wanted

@@ -20,7 +20,7 @@ from volgraph.graph import (
     Xdata,
     fail,
 )
-from volgraph.graph.missed import STOOD_KEY, refuse_others, refuse_second_name
+from volgraph.graph.missed import STOOD_KEY, refuse_others
 from volgraph.graph.whole_files import WholeFile
 
 from .. import acl as acls
@@ -268,7 +268,7 @@ def rename(self: MemoryNode, call: Call, old: Loc, new: Loc) -> ReadyReply[Renam
         permission.check_rename(call, inode, source, target, st, source is not target)
     _check_move(inode, replaced, target, new.name)
     pre_source, pre_target = source.iatt, target.iatt
-    xdata = None if replaced is inode else _stood(self, call, replaced, inode)
+    xdata = _stood(self, call, replaced, inode)
     if replaced is not inode:
         now = self._now()
         gone = [(source, old.name, inode)]
@@ -277,8 +277,6 @@ def rename(self: MemoryNode, call: Call, old: Loc, new: Loc) -> ReadyReply[Renam
             self.store.take_away(target, new.name, now, replaced=True)
         _move(inode, source, target, old.name, new.name, now)
         self.store.renamed(gone, [(target, new.name, inode)])
-    else:
-        refuse_second_name(call.asked(STOOD_KEY), inode.gfid)
     if not call.attributes:
         return ReadyReply(Renamed(inode.iatt, xdata=xdata))
     return ReadyReply(Renamed(inode.iatt, pre_source, source.iatt, pre_target, target.iatt, xdata))

@@ -24,7 +24,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.lazy_attrs import define
-from volgraph.graph.missed import STOOD_KEY, refuse_others, refuse_second_name
+from volgraph.graph.missed import STOOD_KEY, refuse_others
 from volgraph.graph.whole_files import CONTENTS_KEY, WholeFile
 
 from ..heal_index import INDEX_OF_GFID
@@ -330,16 +330,13 @@ class NameFops:
             access_checks.check_search(brick, call, new_fd)
         source = brick.find_and_repair(old.parent, old_fd, old.name)
         target = brick.find_if_there(new.parent, new_fd, new.name)
-        xdata = None
         pre_old, pre_new = self._parent_iatts(call, old, old_fd, new, new_fd) if call.attributes else (None, None)
-        if target is None or target.st.st_ino != source.st.st_ino:  # else both are names of one file: nothing to do
-            if call.uid:
-                access_checks.check_rename(brick, call, source, (old_fd, new_fd), target)
-            if call.xdata:
-                xdata = self._stood(call, target, source)
+        moves = target is None or target.st.st_ino != source.st.st_ino  # else both are names of one file
+        if moves and call.uid:
+            access_checks.check_rename(brick, call, source, (old_fd, new_fd), target)
+        xdata = self._stood(call, target, source) if call.xdata else None
+        if moves:
             self._move(source, target, new_fd, old, new)
-        else:
-            refuse_second_name(call.asked(STOOD_KEY), source.gfid)
         if not call.attributes:
             return ReadyReply(Renamed(source.iatt, xdata=xdata))
         st = self.node.disk.stat(new.name, dir_fd=new_fd, follow_symlinks=False)

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from itertools import product
 from typing import TypeAlias, TypeVar
 
 import anyio
@@ -39,9 +40,12 @@ from ..reads.listing import ASIDE, entries_of, inside
 from ..replica_set import ReplicaSet
 from .at_work import AtWork
 from .contents import keep_edits
+from .deadlocks import choose_leaders, homes_of, without_place
 from .examining import examine_contents
 from .faults import Faults
 from .healing import (
+    NAMES_IN_MESSAGE,
+    AfterOthers,
     CameOrWent,
     Damaged,
     Healing,
@@ -144,6 +148,10 @@ class WholeRun(Run):
     """Objects with marks that say that a copy missed a move."""
     unhealed: set[Gfid] = attrs.field(factory=set)
     """What the present pass has left."""
+    waiting: set[Gfid] = attrs.field(factory=set)
+    """Objects that are left only because other directories have to be healed first."""
+    hindered: set[Gfid] = attrs.field(factory=set)
+    """Directories that are left for another reason."""
     mended: bool = False
     """The present pass has mended something, perhaps not everything of an object."""
     meets_others: bool = False
@@ -447,6 +455,8 @@ class Crawler:
             homes = await self._homes_of_hidden(run)
             run.suspicious |= homes
             await self._pass_over(run, homes | hidden)
+        if gfid is None:
+            await self._end_deadlocks(run)
         if run.moved and gfid is None and run.clean and len(self.afr.copies.up) == len(self.afr.children):
             await self._forget_moves(run)
         if gfid is None:
@@ -464,17 +474,22 @@ class Crawler:
     async def _homes_of_hidden(self, run: WholeRun) -> set[Gfid]:
         """The directories in which other copies have what is still hidden on one copy, and all directories above. No
         mark leads there if a person has moved the object, or if a heal was killed."""
-        call, homes = self.afr.copies.own_call(), set[Gfid]()
-        for (hiding, gfid), hidden in list(run.strays.items()):
-            if not hidden.name.startswith(ASIDE):
-                continue
-            for child in sorted(self.afr.copies.up - {hiding}):
-                above = gfid
-                with suppress(OSError):  # the object stays hidden until the next heal
-                    while above != ROOT_GFID:
-                        above = (await run.whereabouts.find(self.afr.children[child], call, above)).parent
-                        homes.add(above)
-        return homes
+        hidden = [key for key, place in run.strays.items() if place.name.startswith(ASIDE)]
+        shown = [(child, gfid) for hiding, gfid in hidden for child in sorted(self.afr.copies.up - {hiding})]
+        return await homes_of(self.afr, run, shown)
+
+    async def _end_deadlocks(self, run: WholeRun) -> None:
+        """While directories wait for nothing but each other: compare all in which the objects without a place stand. If
+        that does not help, let one copy decide."""
+        up = sorted(self.afr.copies.up)
+        while run.waiting and not run.hindered and len(up) == len(self.afr.children):
+            gfids = without_place(run)
+            homes = await homes_of(self.afr, run, product(up, sorted(gfids)))
+            if homes <= run.suspicious and not await choose_leaders(self.afr, run, gfids):
+                return
+            run.suspicious |= homes
+            await self._pass_over(run, homes | run.waiting)
+            up = sorted(self.afr.copies.up)
 
     async def _forget_moves(self, run: WholeRun) -> None:
         """Take back the marks about moves. They stay until both directories are healed, so all other marked objects
@@ -504,14 +519,14 @@ class Crawler:
             if run.meets_others and not run.mended and (pause := next(run.pauses, None)) is not None:
                 await self.afr.seams.clock.sleep(pause)
             elif not (run.mended or counted):
-                if run.searches_places or not run.has_two_places:
+                if run.searches_places or not run.with_two_places:
                     break
                 run.searches_places = True
         if comparison is not None:
             await comparison.ended()
 
     async def _pass_once(self, run: WholeRun, order: Iterable[Gfid], comparison: Progress | None) -> None:
-        run.unhealed, run.mended, run.has_two_places, run.meets_others = set(), False, False, False
+        run.unhealed, run.mended, run.with_two_places, run.meets_others = set(), False, set(), False
         generation = self.afr.copies.generation
         turns = Turns(self.afr, run, dict.fromkeys(order))
         if run.at_work is not None:
@@ -556,11 +571,15 @@ class Crawler:
         call = attrs.evolve(self.afr.copies.own_call(), attributes=False)  # no answer to a change is looked at
         healing = Healing(self.afr, gfid, call, run, rests=rests, heals_along=turns.forget)
         reason, conflicts, damaged = "", tuple[Conflict, ...](), frozenset[int]()
+        run.waiting.discard(gfid)
+        run.hindered.discard(gfid)
         try:
             result = await to_its_end(self.afr, heal_object(healing, turns.add), lambda: healing.seconds_left)
         except NotNow as error:
             result, reason = Result.PENDING, str(error)
             run.meets_others = run.meets_others or isinstance(error, OthersAtWork)
+            if isinstance(error, AfterOthers):
+                run.waiting.add(gfid)
         except SplitBrain as error:
             result, reason, conflicts = Result.SPLIT, str(error), error.conflicts
         except Damaged as error:
@@ -575,8 +594,12 @@ class Crawler:
         item.damaged = self._named(tuple(map(healing.name, sorted(damaged))))
         item.blamed = self._named(tuple(sorted({*item.blamed, *item.damaged})))
         item.came_back = (*self._came_back_before.pop(gfid, ()), *item.came_back)
-        item.reason, item.conflicts = reason or (healing.because if result is Result.HEALED else ""), conflicts
+        if result is Result.HEALED:
+            reason = "; ".join(filter(None, (healing.because, *run.remarks.pop(gfid, ())[:NAMES_IN_MESSAGE])))
+        item.reason, item.conflicts = reason, conflicts
         run.note(result, item)
+        if gfid in run.unhealed and gfid not in run.waiting and healing.may_be_directory:
+            run.hindered.add(gfid)
         run.mended = run.mended or healing.progress
         if speaks_of_moves(healing):
             run.moved.add(gfid)

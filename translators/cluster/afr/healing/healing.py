@@ -74,6 +74,10 @@ class NotNow(Exception):
     """The object is not healed in this pass. The message says what has to happen first."""
 
 
+class AfterOthers(NotNow):
+    """Another directory has to be healed first: an object has its place there, or must leave it."""
+
+
 class OthersAtWork(NotNow):
     """Another program is healing the object."""
 
@@ -134,8 +138,14 @@ class Run:
     """The one name in a directory that the rule decides; empty: all names."""
     names: dict[Gfid, tuple[Gfid, bytes]] = attrs.field(factory=dict)
     """Where the objects of the healed directories stand: the directory, and the name in it."""
-    has_two_places: bool = False
-    """A directory has different places on two copies, and the present pass could not tell which one counts."""
+    with_two_places: set[Gfid] = attrs.field(factory=set)
+    """Directories that have different places on two copies. The present pass could not tell which one counts."""
+    leaders: dict[Gfid, int] = attrs.field(factory=dict)
+    """By object, the child whose place of it counts, whatever is on record (see `deadlocks`)."""
+    ranks: Sequence[int] = ()
+    """The children in the order in which they become the leaders of directories."""
+    remarks: dict[Gfid, list[str]] = attrs.field(factory=dict)
+    """For people, by directory: what the heal has decided there that nobody had asked for."""
     searches_places: bool = False
     """The trees are searched for such directories. That takes long, so it is done only if nothing else helps."""
     made: dict[Gfid, set[int]] = attrs.field(factory=dict)
@@ -159,10 +169,11 @@ class Run:
 
     def path_of(self, gfid: Gfid) -> NamedPath | None:
         """The path of an object, if all directories above it were healed, too. Else it takes a search to find it."""
-        path = b""
+        path, passed = b"", set[Gfid]()
         while gfid != ROOT_GFID:
-            if gfid not in self.names:
+            if gfid not in self.names or gfid in passed:  # two directories may each be inside the other on one copy
                 return None
+            passed.add(gfid)
             gfid, name = self.names[gfid]
             path = b"/" + name + path
         return NamedPath(path or b"/")
@@ -260,6 +271,10 @@ class Healing:
     def name_changes(self) -> tuple[tuple[NameChange, ...], tuple[NameChange, ...]]:
         """Those `removed`, and those that `came_back`."""
         return tuple(self.removed), tuple(NameChange(self.name(child), name) for name, child in self.came_back.items())
+
+    def remark(self, name: bytes, text: str) -> None:
+        """Tell people what has become of a name in this directory."""
+        self.run.remarks.setdefault(self.gfid, []).append(f"{name.decode(errors='replace')}: {text}")
 
     def look_into(self, gfid: Gfid) -> None:
         """Have the copies of this object compared when its turn comes, marked or not."""
@@ -361,6 +376,11 @@ class Healing:
         """The copies of a file that are to hold no bytes."""
         return stand_ins(self.found)
 
+    def witnesses(self, child: int, sources: frozenset[int]) -> frozenset[int]:
+        """The copies that tell whether an object of this child still exists: the other good ones. If it is the only
+        good copy, as in a directory that the others had removed, all others do."""
+        return sources - {child} or frozenset(self.members) - {child}
+
     def names(self, children: Iterable[int]) -> str:
         return ", ".join(map(self.name, children))
 
@@ -376,7 +396,7 @@ class Healing:
         different objects."""
         absent = [number for number in self.members if number not in self.found]
         if absent:
-            raise NotNow(f"missing on {self.names(absent)}: its directory must be healed first")
+            raise AfterOthers(f"missing on {self.names(absent)}: its directory must be healed first")
         why = conflict([copy.iatt for copy in self.found.values()])
         if why:
             raise self.conflict(why)
@@ -437,6 +457,10 @@ class Healing:
             if error.errno in ABSENT:
                 return None
             raise
+
+    @property
+    def may_be_directory(self) -> bool:
+        return all(copy.iatt.is_dir for copy in self.found.values())
 
     @property
     def size(self) -> int:

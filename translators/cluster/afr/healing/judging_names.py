@@ -23,6 +23,7 @@ from ..reads.listing import ASIDE, list_all
 from ..verdict import Copy, conflict, standing
 from .comparing import compare_bytes
 from .healing import Healing, SplitBrain
+from .places import hidden_name
 from .report import Conflict
 from .resolving import Undecided
 
@@ -57,6 +58,8 @@ class Judge:
     missed: OnRecord
     by_hand: set[tuple[bytes, int]] = attrs.field(init=False, factory=set)
     """Names and copies where the object had no gfid before this heal: a person has put it there, not the volume."""
+    elsewhere: set[tuple[bytes, int]] = attrs.field(init=False, factory=set)
+    """Names and copies where a directory stands that belongs at another place. It is never removed."""
     named: frozenset[int] = attrs.field(init=False)
     """The copies of which the record names each change that they missed here. Of others only a count is known:
 
@@ -128,19 +131,26 @@ class Judge:
 
         1. A killed heal has left it there: yes.
         2. It had no gfid, so a person has put it there: no.
-        3. The copy lost its power, and may have lost that the volume removed the object: `_came_back`.
-        4. No record tells what stood at this name before: `_is_stale_without_record`. The same if the copy is being
+        3. One copy decides where the object stands (see `deadlocks`): no on that copy, yes for a directory on others.
+        4. The copy lost its power, and may have lost that the volume removed the object: `_came_back`.
+        5. No record tells what stood at this name before: `_is_stale_without_record`. The same if the copy is being
            filled and has another object there: the record may be about a time before its disk was restored.
-        5. The volume has changed this name, and a good copy has the object at another one: yes. The copy gets it at its
+        6. The volume has changed this name, and a good copy has the object at another one: yes. The copy gets it at its
            right place. That need not be the object on record: the copy may have come back, got a new file here, and
            missed that this one was moved, too. But then a copy that has also missed a change of this name proves
            nothing: the object may have been moved here while that copy was away.
-        6. Otherwise: yes, if it is still exactly what is on record.
+        7. Otherwise: yes, if it is still exactly what is on record.
         """
         if name.startswith(ASIDE):
             return True
         if (name, child) in self.by_hand:
             return False
+        leader = self.healing.run.leaders.get(iatt.gfid)
+        if leader == child:
+            return False
+        if leader is not None and iatt.is_dir and await self.healing.has(leader, iatt.gfid):
+            self.elsewhere.add((name, child))
+            return True
         if child in self.silent:
             return await self._came_back(child, iatt)
         stood = self.missed.get(name, {}).get(child)
@@ -173,7 +183,9 @@ class Judge:
         """
         if self.outdated(name, child):
             return await self.healing.any_has(self.sources - {child}, iatt.gfid)
-        return iatt.is_dir and not self.outcome_unknown and await self._belongs_elsewhere(name, child, iatt)
+        if iatt.is_dir and not self.outcome_unknown and await self._belongs_elsewhere(name, child, iatt):
+            self.elsewhere.add((name, child))
+        return (name, child) in self.elsewhere
 
     async def _belongs_elsewhere(self, name: bytes, child: int, iatt: Iatt) -> bool:
         """Does this directory belong to the place that it has on another copy? It can have only one, so one copy
@@ -269,7 +281,7 @@ class Judge:
     async def _knows_better(self, child: int, gfid: Gfid) -> bool:
         """Has the object taken a change that all good copies missed? That cannot be if any two quorums share a
         child."""
-        others = self.sources - {child}
+        others = self.healing.witnesses(child, self.sources)
         if self.healing.afr.copies.quorum.overlaps or not others:
             return False
         keys = self.healing.afr.copies.keys
@@ -315,7 +327,7 @@ class Judge:
         order:
 
         1. An equal file: it is replaced.
-        2. Both are directories: they become one.
+        2. Both are directories: they become one if both are new. Otherwise the other one is kept beside.
         3. Anything else on a copy that is not good: it is kept beside.
         4. Anything else on a good copy: a conflict, which the policy decides. What loses is kept beside, unless it is
            to be discarded. SplitBrain: there is no policy, or it cannot tell.
@@ -328,7 +340,18 @@ class Judge:
             merged, other = await self._compared(first, holding)
             other = frozenset() if policy.discard else other
         by = frozenset(child for child, iatt in holding.items() if iatt.gfid == first.gfid)
-        return Decision(first, by, beside=other, merged=merged)
+        apart = frozenset([child for child in merged if await self._has_own_past(name, child, holding, first)])
+        return Decision(first, by, beside=other | apart, merged=merged - apart)
+
+    async def _has_own_past(self, name: bytes, child: int, holding: Mapping[int, Iatt], first: Iatt) -> bool:
+        """Is a copy's directory more than the same new folder as the `first` one? It is if the volume has removed it,
+        or if a copy has one of the two at another place. As one, they would show old and new files together."""
+        healing, own = self.healing, holding[child].gfid
+        if await self._has_at(child, hidden_name(name, first.gfid), first.gfid):
+            return False  # a killed heal has begun to join them
+        without = [other for other in healing.members if other not in holding or holding[other].gfid != own]
+        is_elsewhere = await healing.has(child, first.gfid) or await healing.any_has(without, own)
+        return is_elsewhere or (child, own) in self._stood
 
     def _chosen(self, name: bytes, good: Mapping[int, Iatt]) -> Iatt:
         """The object that the policy chooses. SplitBrain: there is no policy, or it cannot tell."""

@@ -20,7 +20,7 @@ from ..changelog import Kind
 from ..reads.listing import ASIDE
 from ..verdict import conflict
 from .damage import blame_for_names
-from .healing import Healing, NotNow, SplitBrain
+from .healing import AfterOthers, Healing, NotNow, SplitBrain
 from .judging_names import Decision, Judge
 from .keeping import give_own_gfid, keep_name_beside
 from .missing_files import MissingFile, MissingFiles, can_make_whole
@@ -63,7 +63,7 @@ async def heal_names(healing: Healing, found: Callable[[Gfid], None]) -> bool:
             await healing.outcome_is_known(Kind.ENTRY)
         raise SplitBrain(*names.split)
     if names.problems:
-        raise NotNow("; ".join(names.problems[:PROBLEMS_IN_MESSAGE]))
+        raise (NotNow if names.met_errors else AfterOthers)("; ".join(names.problems[:PROBLEMS_IN_MESSAGE]))
     if names.damaged:
         healing.damaged_names = await names.damage()
         if not await blame_for_names(healing, names.damaged):
@@ -114,6 +114,8 @@ class Names:
     places: Places = attrs.field(init=False)
     problems: list[str] = attrs.field(init=False, factory=list)
     """Why names could not be healed, for people."""
+    met_errors: bool = attrs.field(init=False, default=False)
+    """Not all `problems` are about other directories that have to be healed first."""
     split: list[Conflict] = attrs.field(init=False, factory=list)
     """The names that a person has to decide."""
     undecided: dict[bytes, dict[int, Iatt]] = attrs.field(init=False, factory=dict)
@@ -277,6 +279,7 @@ class Names:
                         self.damaged.setdefault(name, set()).add(child)
                         continue
                     self.problems.append(f"{_text(name)}: {error}")
+                    self.met_errors = self.met_errors or not isinstance(error, AfterOthers)
 
     # --- the steps, for one name on one child ------------------------------------------------------------------------
 
@@ -286,7 +289,8 @@ class Names:
         1. Nothing is there, or the right object, or one of which the right place is damaged: nothing is done.
         2. The object is to be kept beside: it gets a new name.
         3. It is a directory that becomes one with another: they are merged.
-        4. Otherwise it is taken away.
+        4. It is a directory that belongs elsewhere: it is set aside.
+        5. Otherwise it is taken away.
         """
         decision, there = self.decisions[name], self.holders[name].get(child)
         if there is None:
@@ -297,6 +301,7 @@ class Names:
         if decision.iatt is None and child in self.healing.run.out_of_reach.get(there.gfid, ()):
             self._leave(name, child)
             return
+        needed = self.frees_names or decision.iatt is not None
         if child in decision.beside:
             self._note(await keep_name_beside(self.healing, child, name), child, there)
             self.healing.progress = True
@@ -308,8 +313,10 @@ class Names:
             self.changed = self.healing.progress = True
             self.holders[name][child] = decision.iatt
             return
+        elif (name, child) in self.judge.elsewhere:
+            await self.places.set_aside(child, self.places.at(name), there, stays=not needed)
         else:
-            await self.places.take_away(child, name, there, needed=self.frees_names or decision.iatt is not None)
+            await self.places.take_away(child, name, there, needed)
         del self.holders[name][child]
         self.changed = True
 
@@ -327,8 +334,11 @@ class Names:
         if not self.judge.may_link(name, child) and await self.places.renamed_by_hand(child, decision.iatt):
             decision = self.decisions[name] = await self._made_own_file(name, decision.iatt, decision.by)
         assert decision.iatt is not None
-        self.found(decision.iatt.gfid)
+        if not decision.iatt.is_dir:
+            self.found(decision.iatt.gfid)
         await self.places.put(child, name, decision.iatt, sorted(decision.by))
+        if decision.iatt.is_dir:  # not before: two that cannot be put into each other would find each other for ever
+            self.found(decision.iatt.gfid)
         if decision.by <= self.healing.afr.copies.unfilled and not is_kept_version(name):
             self.healing.came_back[name] = min(decision.by)
         self.changed = self.healing.progress = True

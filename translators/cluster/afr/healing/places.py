@@ -6,6 +6,7 @@ names may be the only one that has all changes of contents.
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from collections.abc import Sequence
@@ -20,11 +21,11 @@ from volgraph.graph.stamps import Stamp, stamped
 from volgraph.translators.cluster.file_names import cut
 
 from ..changelog import Kind, packed
-from ..on_record import forget, forget_list, was_removed
+from ..on_record import forget, forget_list, missed_at, missed_by_copies, told_again, was_removed
 from ..reads.inspecting import ABSENT
 from ..reads.listing import ASIDE, entries_of, list_directory
 from ..verdict import contents_of, naming_full_copy
-from .healing import Healing, NotNow
+from .healing import AfterOthers, Healing
 from .keeping import to_free_name
 from .report import NameChange
 
@@ -46,23 +47,36 @@ class Places:
 
         1. The child has it at a place that is known to be wrong: it is moved from there.
         2. The child does not have it: it is made.
-        3. The child has the directory elsewhere: NotNow, as the other place has to be healed first.
+        3. The child has the directory elsewhere: AfterOthers, as the other place has to be healed first.
         4. The child has the file elsewhere: it gets this name, too.
         """
         healing, node = self.healing, self.healing.child(child)
         stray = healing.strays.get((child, iatt.gfid))
         if stray is not None and await self._stands_at(child, stray, iatt.gfid):
-            await node.rename(healing.call, stray, self.at(name))
+            await self._move(child, stray, name, iatt, holders)
             del healing.strays[child, iatt.gfid]  # not before: noted anew, it would count as progress in each pass
             return
         healing.strays.pop((child, iatt.gfid), None)
         if not await healing.has(child, iatt.gfid):
             await self._make(child, name, iatt, holders)
         elif iatt.is_dir:
-            healing.run.has_two_places = True
-            raise NotNow(f"its other name on {healing.name(child)} must be healed first")
+            healing.run.with_two_places.add(iatt.gfid)
+            raise AfterOthers(f"its other name on {healing.name(child)} must be healed first")
         else:
             await node.link(healing.call, Loc(iatt.gfid), self.at(name))
+
+    async def _move(self, child: int, old: Loc, name: bytes, iatt: Iatt, holders: Sequence[int]) -> None:
+        """People are told if this undoes a move of a directory that the volume made on this copy."""
+        healing, former = self.healing, _former(old.name) or old.name
+        missed = await missed_at(healing.afr, healing.call, old.parent, former) if iatt.is_dir else {}
+        try:
+            await healing.child(child).rename(healing.call, old, self.at(name))
+        except OSError as error:
+            if error.errno == errno.EINVAL and iatt.is_dir:
+                raise AfterOthers(f"on {healing.name(child)} it holds the directory that it moved to") from error
+            raise
+        if child not in missed and any(missed.get(holder, LACKED) != LACKED for holder in holders):
+            healing.remark(name, f"it was also moved on {healing.name(child)}, to {former.decode(errors='replace')}")
 
     def is_right(self, child: int, name: bytes, iatt: Iatt) -> None:
         """The object stands at its right place. An earlier pass may have taken the place for a wrong one."""
@@ -116,8 +130,8 @@ class Places:
         try:
             while doomed:
                 place, iatt = doomed.pop()
-                if await self.healing.any_has(self.sources - {child}, iatt.gfid):
-                    await self._set_aside(child, place, iatt, stays=place.parent == self.healing.gfid and not needed)
+                if await self.healing.any_has(self.healing.witnesses(child, self.sources), iatt.gfid):
+                    await self.set_aside(child, place, iatt, stays=place.parent == self.healing.gfid and not needed)
                     continue
                 self.healing.strays.pop((child, iatt.gfid), None)
                 path = paths[iatt.gfid] = os.path.join(paths[place.parent], place.name)
@@ -144,20 +158,25 @@ class Places:
     async def become(self, child: int, name: bytes, iatt: Iatt, wanted: Iatt) -> None:
         """Give a directory the gfid that other copies have for it. No fop changes a gfid, so its names move into a new
         directory. It is needed if the directory was made on several copies independently."""
-        node, call = self.healing.child(child), self.healing.call
+        healing, node, call = self.healing, self.healing.child(child), self.healing.call
         below = await list_directory(node, call, iatt.gfid, needs_all=True)  # before anything is moved
-        stray = self.healing.strays.get((child, wanted.gfid), self.at(name))
-        new = stray if stray.name.startswith(ASIDE) else await self._hidden(child, name, wanted.gfid)
+        new = await self._hidden(child, name, wanted.gfid)
         if not await self._stands_at(child, new, wanted.gfid):  # else a killed heal has made it
             making = call.with_xdata({"gfid-req": wanted.gfid})
             await node.mkdir(making, new, stat.S_IMODE(iatt.mode), 0)
+        others = [other for other in range(len(healing.afr.copies.keys.pending)) if other != child]
+        missed = told_again(healing.afr, await missed_by_copies(healing.afr, call, iatt.gfid), others)
+        if missed:  # else a file that was moved in here would be taken for one that was moved out
+            await healing.add(child, Loc(wanted.gfid), healing.afr.copies.keys.owed(others, [Kind.ENTRY]), missed)
         for inside, _ in below:
             await node.rename(call, Loc(parent=iatt.gfid, name=inside), Loc(parent=wanted.gfid, name=inside))
         await node.rmdir(call, self.at(name))
         await node.rename(call, new, self.at(name))
-        self.healing.strays.pop((child, wanted.gfid), None)
+        healing.strays.pop((child, wanted.gfid), None)
+        await forget(healing.afr, call, iatt.gfid, others, [child])
+        healing.remark(name, f"it was also made on {healing.name(child)}: now it has the names of both")
 
-    async def _set_aside(self, child: int, place: Loc, iatt: Iatt, stays: bool) -> None:
+    async def set_aside(self, child: int, place: Loc, iatt: Iatt, stays: bool) -> None:
         """Note where an object stands that will be moved to its right place.
 
         1. A file with several names: this one is removed, and the others keep the file.
@@ -183,7 +202,7 @@ class Places:
         healing, former = self.healing, _former(name) or name
         missed = [Missed(former, copy_tag(healing.afr.copies.keys.pending[child]), LACKED)]
         await healing.blame(Kind.ENTRY, (self.sources or frozenset(healing.members)) - {child}, [child], missed)
-        return self.at(cut(ASIDE + gfid.hex().encode() + b"-" + former))
+        return self.at(hidden_name(former, gfid))
 
     async def bring_back(self, child: int, name: bytes, iatt: Iatt) -> bytes:
         """Give an object that a heal has hidden a name that people see, if no other copy shows it. Returns its name.
@@ -195,13 +214,14 @@ class Places:
         """
         healing, others = self.healing, [other for other in self.healing.members if other != child]
         hidden = {other for other in others if self._hides(other, iatt.gfid)}
-        if await healing.any_has(set(others) - hidden, iatt.gfid):
+        is_leader = healing.run.leaders.get(iatt.gfid) == child
+        if not is_leader and await healing.any_has(set(others) - hidden, iatt.gfid):
             return name
         if iatt.is_dir:
             empty = not await entries_of(healing.child(child), healing.call, iatt.gfid)
         else:
             empty = self._hides(child, iatt.gfid) or await was_removed(healing.afr, child, iatt)
-        if empty and not hidden:
+        if empty and not hidden and not is_leader:
             return name
         healing.strays.pop((child, iatt.gfid), None)
         return await to_free_name(healing, child, name, _former(name) or iatt.gfid.text.encode())
@@ -217,6 +237,11 @@ class Places:
             if error.errno in ABSENT:
                 return False
             raise
+
+
+def hidden_name(name: bytes, gfid: Gfid) -> bytes:
+    """The name that an object has while a heal hides it."""
+    return cut(ASIDE + gfid.hex().encode() + b"-" + name)
 
 
 def _former(name: bytes) -> bytes:
