@@ -571,3 +571,14 @@ def test_status_calls_different_objects_of_one_name_a_conflict(run: Run, tmp_pat
     put(tmp_path, {"a/d/f": "a file", "b/d/f/inside": "a folder"})
     assert "1 in conflict" in run("heal", "--verify", "m.vol")[1]
     assert run("status", "m.vol")[1].startswith("1 conflict\n")
+
+
+def test_a_directory_that_was_kept_beside_is_no_mere_version(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"a/trip/old": "old", "b/trip/old": "old", "a/trip.conflict-b-2025-12-31/new": "only here"})
+    assert run("heal", "--verify", "m.vol")[0] == 0
+
+    *_, keep, _, remove_all = run("heal", "--versions", "m.vol")[1].splitlines()
+    typed(keep.partition("give it a name of its own: ")[2], tmp_path)
+
+    assert remove_all.startswith("To remove them all, directories too: ")
+    assert (tmp_path / "b/trip-2/new").read_text() == "only here"

@@ -6,7 +6,7 @@ from __future__ import annotations
 import argparse
 import os
 import stat
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from volgraph.volspec.errors import printable
@@ -32,7 +32,7 @@ async def kept_versions(args: argparse.Namespace, where: VolumePath) -> int:
         for path, st in found:
             is_directory = stat.S_ISDIR(st.st_mode)
             size = "directory" if is_directory else f"{st.st_size:,} byte{'' if st.st_size == 1 else 's'}"
-            if not args.discard and await _is_newer(volume, path, st):
+            if not (args.discard or is_directory) and await _is_newer(volume, path, st):
                 newer += 1
                 size += ", newer than its file"
             if args.discard:
@@ -43,16 +43,28 @@ async def kept_versions(args: argparse.Namespace, where: VolumePath) -> int:
     words = SpecWords(where.spec, spec_options_of(args))
     print(f"{len(found):,} {'discarded' if args.discard else 'kept'}")
     if found and not args.discard:
-        path, is_directory = found[0][0], stat.S_ISDIR(found[0][1].st_mode)
-        remove_all = words.command("heal", "--versions", "--discard", path=where.path if where.path != "/" else "")
-        if not is_directory:
-            take = words.command("mv", path=path, after=f"{where.spec}:{_file_of(path)}")
-            print(f"To take one in place of its file: {take}")
-        print(f"To remove one: {words.command('rm', *['-r'] * is_directory, path=path)}")
-        print(f"To remove them all{f', {newer:,} of them newer than the file' if newer else ''}: {remove_all}")
+        print(*_advice(found, newer, where, words), sep="\n")
     for line in found_lines([each for each in strays if versions_among([each])], words):
         print(line)  # a cluster/unify shows what a mirror below it has kept from its next heal on
     return 0
+
+
+def _advice(
+    found: Sequence[tuple[str, os.stat_result]], newer: int, where: VolumePath, words: SpecWords
+) -> Iterator[str]:
+    """A directory is no mere version: its files may be nowhere else."""
+    directories = [path for path, st in found if stat.S_ISDIR(st.st_mode)]
+    files = [path for path, st in found if not stat.S_ISDIR(st.st_mode)]
+    if files:
+        take = words.command("mv", path=files[0], after=f"{where.spec}:{_file_of(files[0])}")
+        yield f"To take one in place of its file: {take}"
+    if directories:
+        keep = words.command("mv", path=directories[0], after=f"{where.spec}:{_file_of(directories[0])}-2")
+        yield f"A directory may have files that are nowhere else. To keep it, give it a name of its own: {keep}"
+    yield f"To remove one: {words.command('rm', *['-r'] * (not files), path=(files or directories)[0])}"
+    remove_all = words.command("heal", "--versions", "--discard", path=where.path if where.path != "/" else "")
+    risks = f", {newer:,} of them newer than the file" * bool(newer) + ", directories too" * bool(directories)
+    yield f"To remove them all{risks}: {remove_all}"
 
 
 async def _is_newer(volume: Volume, version: str, st: os.stat_result) -> bool:

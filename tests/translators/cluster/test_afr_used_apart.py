@@ -30,7 +30,7 @@ from volgraph.translators.storage.memory import Memory
 from volgraph.translators.storage.posix import Posix
 
 FIRST = "mkdir p; write p/1; write p/2; mkdir q; write q/1; write q/2; mkdir p/r; write p/r/1; write p/r/2"
-FOPS_MAX = 10_000
+FOPS_MAX = 20_000
 """A heal that takes more goes in circles."""
 Tree = dict[str, bytes | None]
 
@@ -81,8 +81,10 @@ class Mirror:
     async def turn_to(self, copy: int) -> None:
         self.left |= self.contents(self.here)
         self.here = copy
-        self.switches[1 - copy].turn(False)
-        self.switches[copy].turn(True)
+        for on in (False, True):  # a third copy goes with the second one
+            for number, switch in enumerate(self.switches):
+                if on == (min(number, 1) == copy):
+                    switch.turn(on)
         await self.afr.known.quiet()
         await anyio.sleep(0.01)
 
@@ -161,7 +163,7 @@ class Mirror:
         if report.split_brain:
             report = await self.afr.heal(full=self.was_changed_by_hand, policy=Policy(source=f"b{winner}"))
         assert report.clean, report
-        assert self.on(0) == self.on(1)
+        assert all(self.on(copy) == self.on(0) for copy in range(len(self.switches)))
         assert await self.paths.tree() == self.on(0)
         assert (await self.afr.pending()).clean
         assert self.left - self.given_up <= self.contents(0)
@@ -207,11 +209,12 @@ class MirrorOfDisks(Mirror):
 
 
 async def play(
-    history: str | Random, winner: int = 0, told: list[str] | None = None, disks: Path | None = None
+    history: str | Random, winner: int = 0, told: list[str] | None = None, disks: Path | None = None, copies: int = 2
 ) -> Mirror:
-    bricks = [Memory(name) if disks is None else Posix(name, directory=mkdtemp(dir=disks)) for name in ("m0", "m1")]
+    names = [f"m{number}" for number in range(copies)]
+    bricks = [Memory(name) if disks is None else Posix(name, directory=mkdtemp(dir=disks)) for name in names]
     switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    afr = Afr("mirror", switches, self_heal_daemon=False)
+    afr = Afr("mirror", switches, self_heal_daemon=False, quorum_type="none")
     async with Graph(afr, simulated(1)) as graph:
         mirror = (Mirror if disks is None else MirrorOfDisks)(Paths(graph, afr), afr, switches)
         told = [] if told is None else told
@@ -308,12 +311,24 @@ def test_the_same_where_a_person_has_changed_a_disk_itself(history: str, tmp_pat
     after(history, tmp_path)
 
 
+@pytest.mark.parametrize(
+    "history",
+    [
+        "only 0; unlink p/2; only 1; unlink p/1",
+        "only 0; rename p/1 1; only 1; write 1",
+        "only 0; rmtree p; write 3; only 1; write p/r/3; write p/1; write 2",
+    ],
+)
+def test_two_copies_that_were_away_together_prove_nothing_for_each_other(history: str) -> None:
+    run(lambda: play(history, copies=3), 1)
+
+
 @pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 3000), marks=pytest.mark.soak)], ids=len)
 def test_random_histories(seeds: range, tmp_path: Path) -> None:
     for seed in seeds:
         told: list[str] = []
         try:
-            run(partial(play, Random(seed), seed % 2, told, None if seed % 5 else tmp_path), 1)
+            run(partial(play, Random(seed), seed % 2, told, None if seed % 5 else tmp_path, 2 + (seed % 5 == 1)), 1)
         except BaseException as error:
             error.add_note(f"seed {seed}: {'; '.join(told)}")
             raise

@@ -376,10 +376,10 @@ class Healing:
         """The copies of a file that are to hold no bytes."""
         return stand_ins(self.found)
 
-    def witnesses(self, child: int, sources: frozenset[int]) -> frozenset[int]:
-        """The copies that tell whether an object of this child still exists: the other good ones. If it is the only
-        good copy, as in a directory that the others had removed, all others do."""
-        return sources - {child} or frozenset(self.members) - {child}
+    def witnesses(self, holders: Collection[int], sources: frozenset[int]) -> frozenset[int]:
+        """The copies that tell whether an object exists elsewhere that the `holders` have at one name: the other good
+        ones. If there is none, as in a directory that the others had removed, all others do."""
+        return sources.difference(holders) or frozenset(self.members).difference(holders)
 
     def names(self, children: Iterable[int]) -> str:
         return ", ".join(map(self.name, children))

@@ -106,7 +106,7 @@ class Judge:
         iatts = list(holding.values())
         if len(holding) == len(self.healing.members) and not conflict(iatts):
             return Decision(iatts[0], frozenset(holding))
-        stale = {child for child, iatt in holding.items() if await self._is_stale(name, child, iatt)}
+        stale = {child for child, iatt in holding.items() if await self._is_stale(name, child, holding)}
         right = {iatt.gfid for child, iatt in holding.items() if child not in stale}
         holding = {child: iatt for child, iatt in holding.items() if child not in stale or iatt.gfid in right}
         if not holding:
@@ -126,7 +126,7 @@ class Judge:
 
     # --- what is stale -----------------------------------------------------------------------------------------------
 
-    async def _is_stale(self, name: bytes, child: int, iatt: Iatt) -> bool:
+    async def _is_stale(self, name: bytes, child: int, holding: Mapping[int, Iatt]) -> bool:
         """Has the volume removed what a copy has at a name, or moved it elsewhere? The cases, in their order:
 
         1. A killed heal has left it there: yes.
@@ -145,6 +145,7 @@ class Judge:
             return True
         if (name, child) in self.by_hand:
             return False
+        iatt = holding[child]
         leader = self.healing.run.leaders.get(iatt.gfid)
         if leader == child:
             return False
@@ -160,19 +161,20 @@ class Judge:
         stood = self._stood.get((child, iatt.gfid), stood)
         if stood.gfid != iatt.gfid and child in self.healing.afr.copies.unfilled:
             return await self._is_stale_without_record(name, child, iatt)
-        others = self.sources - {child}
+        holders = holders_of(iatt, holding)
+        others = self.sources - holders
         if stood.gfid != iatt.gfid:
             others = frozenset(other for other in others if not self.outdated(name, other))
         if stood != LACKED and await self.healing.any_has(others, iatt.gfid):
             return True
-        return await self._is_still(child, iatt, stood)
+        return await self._is_still(child, iatt, stood, holders)
 
     async def _came_back(self, child: int, iatt: Iatt) -> bool:
         """The same on a `silent` copy, where all is stale that no good copy has. Only what a person has changed since
         stays: a file that is newer than the record says, and a directory with something new in it."""
         if await self.healing.any_has(self.sources - {child}, iatt.gfid):
             return True
-        return await self._is_still(child, iatt, self._stood.get((child, iatt.gfid), UNKNOWN))
+        return await self._is_still(child, iatt, self._stood.get((child, iatt.gfid), UNKNOWN), frozenset((child,)))
 
     async def _is_stale_without_record(self, name: bytes, child: int, iatt: Iatt) -> bool:
         """The same if no record tells of this name. The cases, in their order:
@@ -260,10 +262,11 @@ class Judge:
         missed = {child for parts in self.missed.values() for child, stood in parts.items() if stood != LACKED}
         return ((set(self.healing.members) & self.named) - missed) | self.sources
 
-    async def _is_still(self, child: int, iatt: Iatt, stood: Stood) -> bool:
-        """Is this exactly what the volume removed? For a directory that must be true of everything in it."""
+    async def _is_still(self, child: int, iatt: Iatt, stood: Stood, holders: frozenset[int]) -> bool:
+        """Is this exactly what the volume removed? For a directory that must be true of everything in it. `holders`:
+        the copies that have it at this name. They prove nothing for each other."""
         still = await is_what_it_missed(self.healing.afr, child, iatt, stood)
-        if not still or await self._knows_better(child, iatt.gfid):
+        if not still or await self._knows_better(child, iatt.gfid, holders):
             return False
         if not iatt.is_dir:
             return True
@@ -272,16 +275,16 @@ class Judge:
             if each is None:
                 return False
             inside = missed.get(name, {}).get(child, UNKNOWN if stood == UNKNOWN or child in self.silent else None)
-            if await self.healing.any_has(self.sources - {child}, each.gfid):
+            if await self.healing.any_has(self.sources - holders, each.gfid):
                 continue
-            if inside is None or not await self._is_still(child, each, inside):
+            if inside is None or not await self._is_still(child, each, inside, holders):
                 return False
         return True
 
-    async def _knows_better(self, child: int, gfid: Gfid) -> bool:
+    async def _knows_better(self, child: int, gfid: Gfid, holders: frozenset[int]) -> bool:
         """Has the object taken a change that all good copies missed? That cannot be if any two quorums share a
         child."""
-        others = self.healing.witnesses(child, self.sources)
+        others = self.healing.witnesses(holders, self.sources)
         if self.healing.afr.copies.quorum.overlaps or not others:
             return False
         keys = self.healing.afr.copies.keys
@@ -339,7 +342,7 @@ class Judge:
             first = self._chosen(name, good)
             merged, other = await self._compared(first, holding)
             other = frozenset() if policy.discard else other
-        by = frozenset(child for child, iatt in holding.items() if iatt.gfid == first.gfid)
+        by = holders_of(first, holding)
         apart = frozenset([child for child in merged if await self._has_own_past(name, child, holding, first)])
         return Decision(first, by, beside=other | apart, merged=merged - apart)
 
@@ -349,7 +352,7 @@ class Judge:
         healing, own = self.healing, holding[child].gfid
         if await self._has_at(child, hidden_name(name, first.gfid), first.gfid):
             return False  # a killed heal has begun to join them
-        without = [other for other in healing.members if other not in holding or holding[other].gfid != own]
+        without = set(healing.members) - holders_of(holding[child], holding)
         is_elsewhere = await healing.has(child, first.gfid) or await healing.any_has(without, own)
         return is_elsewhere or (child, own) in self._stood
 
@@ -386,3 +389,8 @@ class Judge:
         files: Collection[int] = (one, two)
         compared = await compare_bytes(self.healing.afr, self.healing.call, {c: holding[c] for c in files})
         return compared.alike or (one in compared.whole)
+
+
+def holders_of(iatt: Iatt, holding: Mapping[int, Iatt]) -> frozenset[int]:
+    """The copies that have this object at a name."""
+    return frozenset(child for child, each in holding.items() if each.gfid == iatt.gfid)

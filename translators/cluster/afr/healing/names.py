@@ -21,7 +21,7 @@ from ..reads.listing import ASIDE
 from ..verdict import conflict
 from .damage import blame_for_names
 from .healing import AfterOthers, Healing, NotNow, SplitBrain
-from .judging_names import Decision, Judge
+from .judging_names import Decision, Judge, holders_of
 from .keeping import give_own_gfid, keep_name_beside
 from .missing_files import MissingFile, MissingFiles, can_make_whole
 from .nameless import Adoption
@@ -129,6 +129,10 @@ class Names:
     frees_names: bool = attrs.field(init=False, default=False)
     """What belongs elsewhere is hidden at once, as a caller is about to use the name."""
     changed: bool = attrs.field(init=False, default=False)
+    _cleared: dict[tuple[bytes, Gfid], frozenset[int]] = attrs.field(init=False, factory=dict)
+    """By name and object that has to leave it: the copies that had it there at first."""
+    _beside: dict[tuple[bytes, Gfid], bytes] = attrs.field(init=False, factory=dict)
+    """By name and object that is kept beside: its new name."""
     _steps: int = attrs.field(init=False, default=0)
 
     def __attrs_post_init__(self) -> None:
@@ -302,8 +306,9 @@ class Names:
             self._leave(name, child)
             return
         needed = self.frees_names or decision.iatt is not None
+        holders = self._cleared.setdefault((name, there.gfid), holders_of(there, self.holders[name]))
         if child in decision.beside:
-            self._note(await keep_name_beside(self.healing, child, name), child, there)
+            await self._keep_beside(name, child, there)
             self.healing.progress = True
         elif child in decision.merged:
             assert decision.iatt is not None
@@ -316,14 +321,19 @@ class Names:
         elif (name, child) in self.judge.elsewhere:
             await self.places.set_aside(child, self.places.at(name), there, stays=not needed)
         else:
-            await self.places.take_away(child, name, there, needed)
+            await self.places.take_away(child, name, there, needed, holders)
         del self.holders[name][child]
         self.changed = True
 
-    def _note(self, name: bytes, child: int, iatt: Iatt) -> None:
-        """What was in the way has a new name. The other copies get it there, too."""
-        self.holders[name] = {child: iatt}
-        self.decisions[name] = Decision(iatt, frozenset((child,)))
+    async def _keep_beside(self, name: bytes, child: int, iatt: Iatt) -> None:
+        """Give what is in the way a new name: the same on all copies that have it. The others get it there, too."""
+        new = self._beside.get((name, iatt.gfid))
+        if new is None:
+            new = self._beside[name, iatt.gfid] = await keep_name_beside(self.healing, child, name)
+        else:
+            await self.healing.child(child).rename(self.healing.call, self.places.at(name), self.places.at(new))
+        self.holders.setdefault(new, {})[child] = iatt
+        self.decisions[new] = Decision(iatt, frozenset(self.holders[new]))
 
     async def _fill(self, name: bytes, child: int) -> None:
         """Put what is to stand at a name there, if the child has nothing there. A wrong object that could not be

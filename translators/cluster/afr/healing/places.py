@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import attrs
@@ -76,7 +76,8 @@ class Places:
                 raise AfterOthers(f"on {healing.name(child)} it holds the directory that it moved to") from error
             raise
         if child not in missed and any(missed.get(holder, LACKED) != LACKED for holder in holders):
-            healing.remark(name, f"it was also moved on {healing.name(child)}, to {former.decode(errors='replace')}")
+            where = former.decode(errors="replace") if old.parent == healing.gfid else "another directory"
+            healing.remark(name, f"it was also moved on {healing.name(child)}, to {where}")
 
     def is_right(self, child: int, name: bytes, iatt: Iatt) -> None:
         """The object stands at its right place. An earlier pass may have taken the place for a wrong one."""
@@ -114,8 +115,8 @@ class Places:
                 await node.mknod(making, self.at(name), iatt.mode, iatt.rdev, 0)
                 healing.run.made.setdefault(iatt.gfid, set()).add(sink)
 
-    async def take_away(self, child: int, name: bytes, iatt: Iatt, needed: bool) -> None:
-        """Take away what should not stand at a name, and everything below it.
+    async def take_away(self, child: int, name: bytes, iatt: Iatt, needed: bool, holders: Collection[int]) -> None:
+        """Take away what should not stand at a name, and everything below it. The `holders` all have it there.
 
         Only an object that no good copy has is removed. Any other is moved to its right place in a later step. Until
         then it stays at its name if that is in this directory, and not `needed` for another object. Otherwise it is set
@@ -130,7 +131,7 @@ class Places:
         try:
             while doomed:
                 place, iatt = doomed.pop()
-                if await self.healing.any_has(self.healing.witnesses(child, self.sources), iatt.gfid):
+                if await self.healing.any_has(self.healing.witnesses(holders, self.sources), iatt.gfid):
                     await self.set_aside(child, place, iatt, stays=place.parent == self.healing.gfid and not needed)
                     continue
                 self.healing.strays.pop((child, iatt.gfid), None)
