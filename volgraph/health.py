@@ -18,7 +18,7 @@ from volgraph.graph.translator import ELSEWHERE, IN_SPEC, MAKE_WRITABLE
 from .attaching import state_of
 from .next_command import NextCommand, commands_in
 from .shell_words import SpecWords, quoted
-from .status import READ_ONLY, HealProgress, NodeStatus, missed
+from .status import NOT_USED_YET, READ_ONLY, HealProgress, NodeStatus, missed
 from .status_json import Fields, node_as_json, node_from_json, unreadable
 from .units import human
 from .why_down import DownNode, why_down
@@ -204,7 +204,10 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
             yield Finding("healthy", words, (balance,))
         told = [child.kept_out for child in node.children if child.kept_out]
         for warning in node.health:
-            if warning != missed(node.misses) and not any(why in warning for why in told):
+            if warning.startswith(NOT_USED_YET):
+                wait = "in some seconds: stop no server before; if it stays, see that all clients reach that copy"
+                yield found(f"{node.name}: {warning}", "", NextCommand(spec.command("status"), wait))
+            elif warning != missed(node.misses) and not any(why in warning for why in told):
                 verify = NextCommand(spec.command("heal", "--verify"), "compares all files")
                 words = f"{node.name}: {warning}" if node.children else f"{node.name} is {warning}"
                 room = [balance, _makes_room(spec)] if node.name in pooled else [_makes_room(spec)]

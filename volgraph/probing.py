@@ -66,6 +66,7 @@ async def advice(graph: Graph) -> dict[str, str]:
 
 async def _ask_mirror(afr: Afr) -> Probe:
     from volgraph.translators.cluster.afr.children.advice import advice
+    from volgraph.translators.cluster.afr.children.doing_without import not_used_by_all
     from volgraph.translators.cluster.afr.children.strangers import which_to_keep
     from volgraph.translators.cluster.afr.children.used_alone import last_change
     from volgraph.translators.cluster.afr.healing.history import history_of
@@ -77,6 +78,7 @@ async def _ask_mirror(afr: Afr) -> Probe:
         compared_at=history.compared_at or None,
         last_change=await last_change(afr) if 0 < len(afr.copies.up) < len(afr.children) else None,
         versions=await versions_kept(afr),
+        unused=await not_used_by_all(afr),
     )
 
 

@@ -42,7 +42,7 @@ class NodeStatus:
     - `way_back`: what a person does about a node that is down or read-only, such as `start the server on nas`.
     - `health`: warnings. A copy that is behind `misses` so many objects. A brick that is up may be suspect (its machine
       went down while the brick was in use), full or read-only. An afr, up or down, names the children that are kept
-      out, or empty beside full ones, and what to do.
+      out, or empty beside full ones, and what to do; and those that a running program does not count on yet.
     - `pending`: how many objects are to be healed. None: not asked yet, or the node does not replicate.
     - `latency` in seconds, `size` and `free` in bytes: the last answer of a leaf. None: not asked yet, or no answer.
     - `is_mirror`: its children are copies of each other.
@@ -114,7 +114,8 @@ class Probe:
     - A leaf: `latency`, in seconds, of one lookup of the root, and `size` and `free`, in bytes: the space that an
       ordinary user may take. A client: the volume `behind` its server.
     - An afr: `advice`, what a person should do about its children, or ""; when its last heal and comparison ended;
-      without one of its copies, when the others took the `last_change`; and how many `versions` were kept.
+      without one of its copies, when the others took the `last_change`; how many `versions` were kept; and the copies
+      that are here, and `unused` by a running program.
     - A volume of a cluster: `advice`, if it is read-only.
     """
 
@@ -128,11 +129,14 @@ class Probe:
     compared_at: float | None = None
     last_change: float | None = None
     versions: int = 0
+    unused: tuple[str, ...] = ()
 
 
 NOT_ASKED = Probe()
 READ_ONLY = "read-only"
 """The word in `NodeStatus.health` of a brick that is up and cannot be written."""
+NOT_USED_YET = "a running program does not count on"
+"""So begins the warning of a mirror about a copy that is back and misses nothing, of which a program does not know."""
 
 
 def status_of(top: Translator, waiting: Mapping[str, Waiting], probes: Mapping[str, Probe]) -> NodeStatus:
@@ -161,6 +165,7 @@ def status_of(top: Translator, waiting: Mapping[str, Waiting], probes: Mapping[s
         told, probe = waiting.get(node.name), probes.get(node.name, NOT_ASKED)
         is_away = node.state is State.DOWN or kept_out.get(node.name, "").startswith(UNKNOWN)
         health = _health(node, probe)
+        health += tuple(f"{NOT_USED_YET} {copy} yet" for copy in probe.unused if not missed_by[copy])
         can_be_mended = node.state is not State.UP or (READ_ONLY in health and not node.remote)
         made[node] = NodeStatus(
             name=node.name,

@@ -14,6 +14,9 @@ import volgraph
 from tests.acceptance.brick_contents import contents, differences
 from tests.acceptance.serving import Served, client
 from volgraph.graph import State, Translator
+from volgraph.healing import without_self_heal
+from volgraph.health import health_of
+from volgraph.opening import graph_of, volume_on
 from volgraph.translators import Afr, Posix, Unify
 from volgraph.translators.protocol.silent_servers import QUICK_SECONDS
 
@@ -142,6 +145,35 @@ async def test_a_program_waits_the_whole_time_for_a_silent_server_once(serve: Se
     async with volgraph.open(mirror()) as volume:
         assert volume.graph.node("c1").state is State.UP
     assert QUICK_SECONDS <= took < 2 * TIMEOUT - 0.5
+
+
+@pytest.mark.parametrize("writes", [True, False])
+async def test_servers_are_restarted_in_turn_as_soon_as_status_is_healthy(serve: Serve, writes: bool) -> None:
+    """Another program heals the first server before the running one has even connected to it again."""
+    one, two = serve("one"), serve("two")
+    slow = client("c1", one)
+
+    async with volgraph.open(Afr("mirror", [slow, client("c2", two)])) as volume:
+        await volume.write_bytes("/f", b"old")
+        slow.remote_subvolume = "none"  # it is not let in, until this test says so
+        one.kill()
+        await told(volume, "c1", State.DOWN)
+        if writes:
+            await volume.write_bytes("/f", b"new")
+        one.start()
+        healer = without_self_heal(graph_of(Afr("mirror", [client("c1", one), client("c2", two)])))
+        async with volume_on(healer, UP_SECONDS) as other:
+            await heal(other)
+            health = await health_of(other.graph)
+            assert health.sentence == "degraded: mirror: a running program does not count on c1 yet"
+            assert [each.line for each in health.commands] == ["volgraph status SPEC"]
+            slow.remote_subvolume = "brick"
+            with anyio.fail_after(UP_SECONDS):
+                while (await health_of(other.graph)).verdict != "healthy":  # noqa: ASYNC110 (as a person does)
+                    await anyio.sleep(0.02)
+        two.kill()
+        await told(volume, "c2", State.DOWN)
+        assert await volume.read_bytes("/f") == (b"new" if writes else b"old")
 
 
 async def test_a_program_that_starts_beside_an_older_copy_is_told_by_one_that_knows_it(serve: Serve) -> None:

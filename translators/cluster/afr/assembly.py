@@ -29,6 +29,7 @@ from .changes.open_transactions import OpenTransactions
 from .children.absences import Absences
 from .children.accepting import accept
 from .children.behind import Behind
+from .children.doing_without import DoingWithout
 from .children.forgetting import require_forgettable, take_out
 from .children.healed_by_others import watch
 from .children.known_children import KnownChildren
@@ -66,6 +67,7 @@ class Assembly(ReplicaSet):
     crawler: Crawler = attrs.field(init=False, repr=False)
     absences: Absences = attrs.field(init=False, repr=False)
     told_behind: ToldBehind = attrs.field(init=False, repr=False)
+    doing_without: DoingWithout = attrs.field(init=False, repr=False)
 
     async def start(self) -> None:
         """Make the parts. They are not made earlier, as a program may check a spec of thousands of volumes and start
@@ -73,7 +75,8 @@ class Assembly(ReplicaSet):
         salt = self.seams.random.getrandbits(32).to_bytes(4, "big")
         copies = self.copies = Copies(self.name, self.children, self.asked_quorum, self._keys(), salt)
         self.absences = Absences(copies)
-        self.behind = Behind(copies, ends_with_heal=self.self_heal_daemon)
+        self.doing_without = DoingWithout(self)
+        self.behind = Behind(copies, ends_with_heal=self.self_heal_daemon, changed=self.doing_without.tell)
         self.told_behind = ToldBehind(self)
         clock = self.seams.clock
         self.laggards = Laggards(
@@ -180,6 +183,7 @@ class Assembly(ReplicaSet):
             self.application_locks.went(child)
         self.application_locks.wake()
         self._note_left_behind()
+        self.doing_without.tell()
         self._tell_parents(better or self.suspects.decisive != suspect)
 
     def _note_left_behind(self) -> None:

@@ -6,12 +6,12 @@ would make a conflict.
 
 So the program itself remembers, until the copy is healed, who has what it missed. Without one of these the copy takes
 no part. Where any two quorums share a copy, no such memory is needed. Another program may heal the copy, too: see
-`healed_by_others`.
+`healed_by_others`. Until this one knows, `status` says so: see `doing_without`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TypeAlias
 
 from ..copies import Copies
@@ -22,8 +22,10 @@ Debt: TypeAlias = tuple[int, frozenset[int]]
 
 
 class Behind:
-    def __init__(self, copies: Copies, ends_with_heal: bool) -> None:
+    def __init__(self, copies: Copies, ends_with_heal: bool, changed: Callable[[], None]) -> None:
         self._copies = copies
+        self._changed = changed
+        """Called when `children` may be other ones."""
         self._remembers = ends_with_heal and not copies.quorum.overlaps
         """If this program heals nothing, it would not learn that the copy is up to date again."""
         self._debts: dict[Debt, int] = {}
@@ -38,7 +40,15 @@ class Behind:
         """A change was made while these copies were `away`."""
         if self._remembers:
             self._count += 1
+            known = len(self._debts)
             self._debts |= {(child, have_it): self._count for child in away}
+            if len(self._debts) > known:
+                self._changed()
+
+    @property
+    def children(self) -> set[int]:
+        """The copies that are behind."""
+        return {child for child, _ in self._debts}
 
     def may_serve(self, children: Collection[int]) -> frozenset[int]:
         """Those that miss nothing which none of the others has."""
@@ -69,10 +79,12 @@ class Behind:
             name = self._copies.name_of(debt[0])
             if debt in self._debts and self._mark(debt) == mark and all(who and name not in who for who in left):
                 del self._debts[debt]
+                self._changed()
 
     def given_up(self, child: int) -> None:
         """A person has replaced this copy: what it alone had does not come back."""
         self._debts = {debt: count for debt, count in self._debts.items() if child not in debt[1]}
+        self._changed()
 
     def _mark(self, debt: Debt) -> tuple[int, ...]:
         """Another one if a copy has gone away since, or missed another change."""
