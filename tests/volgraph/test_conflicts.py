@@ -10,6 +10,7 @@ import pytest
 
 import volgraph
 from volgraph import HealItem, HealReport, Volume
+from volgraph.health import health_of
 from volgraph.translators import Afr, Posix
 
 pytestmark = pytest.mark.anyio
@@ -230,3 +231,37 @@ async def test_a_mirror_under_another_name_has_no_conflict_and_keeps_the_ids_of_
         await vol.write_bytes("/g", b"both")
 
     assert (tmp_path / "a/g").read_bytes() == (tmp_path / "b/g").read_bytes() == b"both"
+
+
+@pytest.mark.parametrize("compared", ["/", "/latest"])
+async def test_symlinks_with_different_targets_are_counted_listed_and_decided(tmp_path: Path, compared: str) -> None:
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    async with mirrored(tmp_path) as vol:
+        await vol.write_bytes("/photo", b"")
+        for name, target in (("a", "2024"), ("b", "2025")):
+            (tmp_path / name / "latest").symlink_to(target)
+        conflict = {"/latest": "the copies have different targets"}
+
+        assert told(await vol.heal(compared, verify=True)) == conflict
+        assert (await health_of(vol.graph)).sentence == "1 conflict"
+        assert told(await vol.pending()) == conflict
+        assert (await vol.heal("/latest", resolve="source=b")).clean
+        assert [os.readlink(tmp_path / name / "latest") for name in "ab"] == ["2025", "2025"]
+        assert [os.readlink(kept) for kept in (tmp_path / "b").glob("latest.conflict-a-*")] == ["2024"]
+        assert (await health_of(vol.graph)).verdict == "healthy"
+
+
+async def test_status_counts_each_name_in_conflict_of_one_directory(tmp_path: Path) -> None:
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    async with mirrored(tmp_path) as vol:
+        for name in "123":
+            await vol.write_text(f"/{name}", name)
+        await vol.heal(verify=True)
+    for old, new in ("1t", "21", "32", "t3"):
+        (tmp_path / "a" / old).rename(tmp_path / "a" / new)
+
+    async with mirrored(tmp_path) as vol:
+        assert len(told(await vol.heal(verify=True))) == 3
+        assert (await health_of(vol.graph)).sentence == "3 conflicts"

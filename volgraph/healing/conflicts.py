@@ -1,8 +1,8 @@
 """The conflicts of a mirror, found by reading its copies. Nothing is changed.
 
-A conflict over a name, or over attributes, leaves no mark on disk. So every directory is read on every copy; files are
-not read. A listing tells owners and modes, but no extended attributes: these are compared where the last comparison of
-everything has left a conflict, and where a person asks for it.
+A conflict over a name, over attributes or over the target of a symlink leaves no mark on disk. So every directory and
+every symlink is read on every copy; files are not read. A listing tells owners and modes, but no extended attributes:
+these are compared where a comparison has left a conflict, and where a person asks for it.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
@@ -85,8 +86,8 @@ async def over_names(afr: Afr, marked: Collection[Gfid]) -> list[set[Gfid]]:
 
 
 async def over_attributes(afr: Afr, gfid: Gfid) -> Conflict | None:
-    """How the copies of an object differ in owner, mode or extended attributes. None: they do not, or a heal can tell
-    which copy is right."""
+    """How the copies of an object differ in target, owner, mode or extended attributes. None: they do not, or a heal
+    can tell which copy is right."""
     from volgraph.translators.cluster.afr.healing.comparing import difference_of_xattrs
     from volgraph.translators.cluster.afr.healing.notes import Seen, has_all
     from volgraph.translators.cluster.afr.healing.report import Conflict, difference
@@ -98,13 +99,33 @@ async def over_attributes(afr: Afr, gfid: Gfid) -> Conflict | None:
         for child, outcome in sorted(outcomes.items())
         if outcome.value is not None
     }
+    copies = {name: each.iatt for name, each in found.items()}
+    if why := await _other_targets(afr, copies):
+        return Conflict.between(why, copies)
     if any(has_all(keys, each, found.values()) for each in found.values()):
         return None
     for (one, first), (two, second) in pairwise(found.items()):
         why = difference(one, first.iatt, two, second.iatt)
         if why := why or difference_of_xattrs(keys, one, first.xattrs, two, second.xattrs):
-            return Conflict.between(why, {name: each.iatt for name, each in found.items()})
+            return Conflict.between(why, copies)
     return None
+
+
+async def _other_targets(afr: Afr, copies: Mapping[str, Iatt]) -> str:
+    """How the copies of one symlink or device differ in what they stand for; "" if they do not. A disk that is being
+    filled does not count: it may have come with old symlinks, and a heal replaces these."""
+    from volgraph.translators.cluster.afr.healing.comparing import device, targets
+
+    if len(set(map(device, copies.values()))) > 1:
+        return "the copies are different devices"
+    if len(copies) < 2 or not all(iatt.is_symlink for iatt in copies.values()):
+        return ""
+    complete = [child for number, child in enumerate(afr.children) if number not in afr.copies.unfilled]
+    asked, gfid = [child for child in complete if child.name in copies], next(iter(copies.values())).gfid
+    with suppress(OSError):  # it was removed meanwhile
+        if len(set(await targets(afr.copies.own_call(), asked, gfid))) > 1:
+            return "the copies have different targets"
+    return ""
 
 
 async def _some_below(afr: Afr, top: Iatt) -> list[Gfid]:
@@ -148,7 +169,7 @@ class Survey:
                 if await self.is_in_conflict(directory, name, copies):
                     gfid = next(iter(directory.values()))
                     self._note(gfid, path, "the copies have different objects", copies, name)
-                elif why := self._difference(copies):
+                elif why := await self._difference(copies):
                     self._note(next(iter(copies.values())).gfid, below, why, copies)
                 directories = {child: iatt.gfid for child, iatt in copies.items() if iatt.is_dir}
                 if directories:
@@ -182,11 +203,12 @@ class Survey:
             return error.errno == errno.EIO
         return False
 
-    def _difference(self, copies: Mapping[str, Iatt]) -> str:
+    async def _difference(self, copies: Mapping[str, Iatt]) -> str:
         """How the copies of one unmarked object differ; "" if they do not."""
         from volgraph.translators.cluster.afr.healing.report import difference
 
         (one, first), *others = copies.items()
         if first.gfid in self.marked or any(iatt.gfid != first.gfid for _, iatt in others):
             return ""
-        return next(filter(None, (difference(one, first, two, second) for two, second in others)), "")
+        differences = (difference(one, first, two, second) for two, second in others)
+        return await _other_targets(self.afr, copies) or next(filter(None, differences), "")

@@ -59,8 +59,8 @@ async def waiting(nodes: Collection[Translator]) -> dict[str, Waiting]:
 
 
 async def _waiting_of(afr: Afr) -> Waiting:
-    """A conflict over a name counts once, and not as what each copy has missed: no heal brings that, until a person
-    has decided. A conflict of attributes bears no mark: the last comparison has noted it."""
+    """Each name in conflict counts once, and not as what each copy has missed: no heal brings that, until a person
+    has decided. A conflict of attributes or of symlinks bears no mark: a comparison has noted it."""
     from volgraph.translators.cluster.afr.healing.history import history_of
     from volgraph.translators.cluster.afr.healing.waiting import count
 
@@ -68,7 +68,7 @@ async def _waiting_of(afr: Afr) -> Waiting:
     noted = set((await history_of(afr)).undecided) - marked
     undecided = len([gfid for gfid in noted if await conflicts.over_attributes(afr, gfid)])
     told = await count(afr, marked)
-    if len(told.missed) > 1:  # else no two copies have put different objects at one name
+    if told.conflicts or len(told.missed) > 1:  # else no two copies have put different objects at one name
         names = await conflicts.over_names(afr, marked)
         told = await count(afr, marked.difference(*names)) if names else told
         undecided += len(names)

@@ -128,7 +128,17 @@ class Rounds:
             report.pending, report.split_brain, report.failed = found.pending, found.split_brain, found.failed
             if not found.healed:
                 break
+        await self._note_conflicts()
         return report
+
+    async def _note_conflicts(self) -> None:
+        """Put those on record that bear no marks, so that `status` knows them: a heal of one path finds them, too."""
+        from volgraph.translators.cluster.afr.healing.history import note_undecided
+
+        for afr in mirrors_up(self.graph):
+            if found := self.conflicts.get(afr.name):
+                with suppress(OSError):  # a copy has gone: the report lists them all the same
+                    await note_undecided(afr, set(found).difference(await afr.crawler.marked() or ()))
 
     async def _heal(self, afr: Afr, compare: bool, found: HealReport) -> None:
         from volgraph.translators.cluster.afr.healing.pace import Pace

@@ -7,6 +7,8 @@ import struct
 from collections.abc import Collection
 from contextlib import suppress
 
+import attrs
+
 from volgraph.graph import ROOT_LOC, Gfid
 from volgraph.graph.lazy_attrs import frozen
 
@@ -25,7 +27,8 @@ class History:
     healed_at: int = 0
     compared_at: int = 0
     undecided: tuple[Gfid, ...] = ()
-    """Objects without marks of which a comparison has found different attributes. They may be equal by now."""
+    """Objects without marks of which a comparison has found different attributes or targets. They may be equal by
+    now."""
 
     @classmethod
     def read(cls, value: object) -> History:
@@ -48,16 +51,25 @@ async def history_of(afr: ReplicaSet) -> History:
     for child in afr.copies.children_up():
         with suppress(OSError):  # it has no such attribute
             found.append(History.read((await child.getxattr(afr.copies.own_call(), ROOT_LOC, key)).values[key]))
-    latest = max(found, key=lambda each: each.compared_at)
+    latest = max(found, key=lambda each: (each.compared_at, len(each.undecided)))
     return History(max(each.healed_at for each in found), latest.compared_at, latest.undecided)
 
 
 async def heal_ended(afr: ReplicaSet, compared: bool, undecided: Collection[Gfid]) -> None:
     """Put on record that a heal of everything has just ended. `undecided` counts if all files were compared."""
     now, before = afr.seams.clock.time_ns() // 10**9, await history_of(afr)
-    value = (
-        History(now, now, tuple(undecided)) if compared else History(now, before.compared_at, before.undecided)
-    ).packed
+    await _write(afr, History(now, now, tuple(undecided)) if compared else attrs.evolve(before, healed_at=now))
+
+
+async def note_undecided(afr: ReplicaSet, found: Collection[Gfid]) -> None:
+    """Add what a heal has left in conflict that has not compared everything."""
+    before = await history_of(afr)
+    if new := sorted(set(found).difference(before.undecided)):
+        await _write(afr, attrs.evolve(before, undecided=(*new, *before.undecided)))
+
+
+async def _write(afr: ReplicaSet, history: History) -> None:
+    value = history.packed
     for child in afr.copies.children_up():
         with suppress(OSError):  # a disk that is full or read-only: then it is not known there
             await child.setxattr(afr.copies.own_call(), ROOT_LOC, {afr.copies.keys.history: value})
