@@ -102,3 +102,54 @@ def test_a_copy_of_a_volume_is_the_same_as_its_brick(run: Run, tmp_path: Path) -
     run("cp", "-r", "t", "m.vol:/")
     with volgraph.open_sync("m.vol") as vol:
         assert vol.stat("/t/f").st_ino == vol.stat("/t/g").st_ino
+
+
+LINKS = {"cover": "trip/1.jpg", "dangling": "nowhere", "latest": "trip", "loop": "loop"}
+
+
+@pytest.fixture
+def links(run: Run, tmp_path: Path) -> None:
+    """A directory, and symlinks of each kind: here, and in the volume."""
+    (tmp_path / "trip").mkdir()
+    (tmp_path / "trip/1.jpg").write_text("one")
+    for name, target in LINKS.items():
+        (tmp_path / name).symlink_to(target)
+    assert run("cp", "-r", "trip", *LINKS, "m.vol:/") == (0, "", "")
+
+
+@pytest.mark.usefixtures("links")
+def test_symlinks_that_are_named_are_copied_as_symlinks_also_a_second_time(run: Run) -> None:
+    os.mkdir("out")
+    assert run("cp", "-r", *LINKS, "m.vol:/") == (0, "", "")
+    assert run("cp", "-r", *(f"m.vol:/{name}" for name in LINKS), "out") == (0, "", "")
+    assert {name: os.readlink(f"out/{name}") for name in LINKS} == LINKS
+
+
+@pytest.mark.usefixtures("links")
+@pytest.mark.parametrize("end", ["/", "/."])
+def test_a_slash_follows_a_symlink(run: Run, end: str) -> None:
+    assert run("cp", "-r", f"latest{end}", "m.vol:/in") == (0, "", "")
+    assert run("cp", "-r", f"m.vol:/latest{end}", "out") == (0, "", "")
+    assert not os.path.islink("brick/in")
+    assert not os.path.islink("out")
+    assert os.listdir("brick/in") == os.listdir("out") == ["1.jpg"]
+
+
+@pytest.mark.usefixtures("links")
+def test_without_r_a_symlink_is_followed_but_one_copy_gives_its_version_of_it(run: Run) -> None:
+    assert run("cp", "m.vol:/cover", "file") == (0, "", "")
+    assert not os.path.islink("file")
+    refused = "volgraph: m.vol:/dangling: Is a symlink that leads nowhere (cp -r copies it)\n"
+    assert run("cp", "m.vol:/dangling", "none") == (1, "", refused)
+    for name in ("dangling", "latest", "loop"):
+        assert run("cp", "--copy", "m", f"m.vol:/{name}", "version") == (0, "", "")
+        assert os.readlink("version") == LINKS[name]
+        os.unlink("version")
+
+
+@pytest.mark.usefixtures("links")
+@pytest.mark.parametrize("goal", ["/", "/trip/1.jpg"])
+def test_a_symlink_replaces_neither_itself_nor_its_file(run: Run, goal: str) -> None:
+    refused = "volgraph: m.vol:/cover: Cannot be copied onto or into itself\n"
+    assert run("cp", "-r", "m.vol:/cover", f"m.vol:{goal}") == (1, "", refused)
+    assert run("cat", "m.vol:/cover") == (0, "one", "")

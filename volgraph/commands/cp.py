@@ -40,7 +40,8 @@ def register(commands: Any) -> None:
     parser = add_command(
         commands,
         "cp",
-        "Times, modes, links and extended attributes are kept, as cp -a does it. If a file cannot be copied completely,"
+        "Times, modes, links and extended attributes are kept, as cp -a does it. With -r, a symlink that is named as"
+        " FROM is copied as a symlink; FROM/ is the directory that it leads to. If a file cannot be copied completely,"
         " an error is printed, and the incomplete copy is removed, unless TO had a file of this name before."
         " `cp -r FROM/. TO` finishes the copy of a directory that was broken off.",
     )
@@ -180,8 +181,12 @@ async def _copy(
     args: argparse.Namespace, here: Tree, source: VolumePath | str, there: Tree, goal: VolumePath | str
 ) -> int:
     """Copy one source. Returns how many names could not be copied."""
-    st = await here.stat(os.fspath(source), True)
-    if not args.r and not mode_bits.S_ISREG(st.st_mode):
+    path = os.fspath(source)
+    st = await here.stat(path, False)
+    follow = not mode_bits.S_ISLNK(st.st_mode) or await _follows(args, here, path)
+    if follow and mode_bits.S_ISLNK(st.st_mode):
+        st = await here.stat(path, True)
+    if follow and not args.r and not mode_bits.S_ISREG(st.st_mode):
         code, kind = (errno.EISDIR, "Is a directory") if mode_bits.S_ISDIR(st.st_mode) else (errno.EINVAL, "Not a file")
         raise OSError(code, f"{kind} (cp -r copies it)", str(source))
     if str(goal).endswith("/") and not mode_bits.S_ISDIR(st.st_mode):
@@ -189,4 +194,19 @@ async def _copy(
     size = st.st_size if mode_bits.S_ISREG(st.st_mode) else None
     with progress(f"{source} -> {goal}", size) as step:
         copy = Copy(here, there, progress=step, on_error=complain)
-        return (await copy.run(os.fspath(source), os.fspath(goal))).failed
+        return (await copy.run(path, os.fspath(goal), follow)).failed
+
+
+async def _follows(args: argparse.Namespace, tree: Tree, link: str) -> bool:
+    """Is a symlink that a person has named followed? As with cp: only without -r. With --copy, it may be the symlink
+    itself that is in conflict: so it is copied as one unless it leads to a file."""
+    if args.r:
+        return False
+    try:
+        return mode_bits.S_ISREG((await tree.stat(link, True)).st_mode) or args.copy is None
+    except FileNotFoundError:
+        if args.copy is None:
+            raise OSError(errno.ENOENT, "Is a symlink that leads nowhere (cp -r copies it)", tree.named(link)) from None
+    except OSError:
+        return args.copy is None
+    return False

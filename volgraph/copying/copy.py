@@ -64,7 +64,7 @@ class _Item:
     st: os.stat_result
     """Its attributes in the source."""
     is_top: bool = False
-    """The path that the caller named. Only there a symlink is followed."""
+    """The path that the caller named. Only there a symlink may be followed."""
     filled: bool = False
     """A directory whose contents are copied. Only its own attributes are missing."""
 
@@ -90,12 +90,13 @@ class Copy:
     _reported_bytes: int = attrs.field(init=False, default=0)
     """`count.bytes` at the last call of `progress`."""
 
-    async def run(self, path: str, goal: str) -> CopyCount:
-        """Copy `path`, with everything below it, to `goal`. EINVAL: the goal is the source, or lies in the source."""
+    async def run(self, path: str, goal: str, follow: bool = True) -> CopyCount:
+        """Copy `path`, with everything below it, to `goal`. Unless `follow`, a symlink at `path` is copied as one.
+        EINVAL: the goal is the source, or lies in the source."""
         for name in ("choose", "progress", "on_error"):
             if not (getattr(self, name) is None or callable(getattr(self, name))):
                 raise TypeError(f"{name} must be a function")  # now, not when half of a file is replaced
-        top = _Item(path, goal, await self.source.stat(path, True), is_top=True)
+        top = _Item(path, goal, await self.source.stat(path, follow), is_top=True)
         await self._refuse_into_itself(top)
         self._bricks = self.target.bricks()
         todo = [top]
@@ -308,10 +309,25 @@ class Copy:
         - the goal lies in a brick of the volume that is copied;
         - the source lies in a brick of the volume that is copied to.
         """
-        if self.source == self.target and await _lies_in(self.target, top.there, {identity_of(top.st)}):
+        here, there = top.here, top.there
+        if mode_bits.S_ISLNK(top.st.st_mode):  # it is read, and made, in its directory: where it leads does not count
+            await self._refuse_link_onto_itself(top)
+            here, there = os.path.dirname(here) or ".", os.path.dirname(there) or "."
+        elif self.source == self.target and await _lies_in(self.target, there, {identity_of(top.st)}):
             raise self._itself(top)
-        await refuse_brick(self.target, top.there, self.source)
-        await refuse_brick(self.source, top.here, self.target)
+        await refuse_brick(self.target, there, self.source)
+        await refuse_brick(self.source, here, self.target)
+
+    async def _refuse_link_onto_itself(self, link: _Item) -> None:
+        """EINVAL if the goal is the symlink, or the file that it leads to: that would be removed to make way."""
+        there = await _found(self.target, link.there, False) if self.source == self.target else None
+        if there is None:
+            return
+        own = {identity_of(link.st)}
+        with suppress(OSError):  # it leads nowhere
+            own.add(identity_of(await self.source.stat(link.here, True)))
+        if identity_of(there) in own:
+            raise self._itself(link)
 
     async def _refuse_same_file(self, item: _Item) -> None:
         """EINVAL if the target is another name of the source: opened for writing, the file would lose its contents
