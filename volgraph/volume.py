@@ -69,7 +69,8 @@ class Volume(VolumeFiles):
 
         If `path` is a directory, it is filled; if it is a file, it is overwritten. If a file cannot be copied
         completely and the copy has made it, it is removed, because half a file looks whole. A file that was there
-        before is left incomplete, and the error has a note that says so.
+        before is left incomplete, and the error has a note that says so. It is not touched if the free space is known
+        to be too small.
 
         `choose(path)` decides for each local path below `source` whether it is copied. `progress(path, bytes)` is
         called for each path that is done, with the bytes copied since the last call; for a long file several times.

@@ -51,15 +51,52 @@ async def breaks_off(copy: Callable[[], object]) -> OSError:
 async def test_a_file_of_the_volume_that_stood_there_is_left_and_the_error_says_so(
     small: Volume, tmp_path: Path
 ) -> None:
-    (tmp_path / "long").write_bytes(bytes(9 * MEBI))
+    (tmp_path / "long").write_bytes(bytes(2 * MEBI))
     await small.write_bytes("/old", b"old")
     await small.link("/old", "/other")
-    error = await breaks_off(lambda: small.copy_in(tmp_path / "long", "/old"))
+
+    def grow(path: str, size: int) -> None:
+        os.truncate(tmp_path / "long", 9 * MEBI)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("volgraph.copying.copy.PROGRESS_BYTES", 1)
+        error = await breaks_off(lambda: small.copy_in(tmp_path / "long", "/old", progress=grow))
 
     assert error.errno == errno.ENOSPC
     assert "/old is left incomplete" in error.__notes__
     assert await small.listdir("/") == ["old", "other"]
     assert (await small.stat("/old")).st_ino == (await small.stat("/other")).st_ino
+
+
+@pytest.mark.parametrize(
+    ("disks", "size", "fits"),
+    [((4, 4), 5, False), ((4, 4), 3, True), ((4, 9), 5, True), ((4, 4, 9), 5, False), ((4, 9, 9), 5, True)],
+)
+async def test_a_file_is_not_emptied_for_one_that_cannot_fit(
+    tmp_path: Path, disks: tuple[int, ...], size: int, fits: bool
+) -> None:
+    """The room of the old file counts, and a mirror goes on without a few full copies."""
+    old, new = b"o" * 2 * MEBI, b"n" * size * MEBI
+    (tmp_path / "new").write_bytes(new)
+    copies = [Memory(f"m{number}", size_limit=disk * MEBI) for number, disk in enumerate(disks)]
+    async with volgraph.open(Afr("mirror", copies, self_heal_daemon=False)) as volume:
+        await volume.write_bytes("/f", old)
+        if fits:
+            await volume.copy_in(tmp_path / "new", "/f")
+        else:
+            error = await breaks_off(lambda: volume.copy_in(tmp_path / "new", "/f"))
+            assert (error.errno, error.filename) == (errno.ENOSPC, "/f")
+            assert "the file that is there is unchanged: make 1.0 MiB of room" in str(error)
+        assert await volume.read_bytes("/f") == (new if fits else old)
+
+
+async def test_nor_is_a_local_file(small: Volume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    await small.write_bytes("/f", b"n" * MEBI)
+    (tmp_path / "old").write_bytes(b"old")
+    monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 100, 1, 1, 0, 0, 0, 0, 255)))
+
+    assert (await breaks_off(lambda: small.copy_out("/f", tmp_path / "old"))).errno == errno.ENOSPC
+    assert (tmp_path / "old").read_bytes() == b"old"
 
 
 async def test_the_disk_of_a_mirror_that_is_full_is_told_by_its_name(tmp_path: Path, anyio_backend: str) -> None:

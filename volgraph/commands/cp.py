@@ -42,7 +42,8 @@ def register(commands: Any) -> None:
         "cp",
         "Times, modes, links and extended attributes are kept, as cp -a does it. With -r, a symlink that is named as"
         " FROM is copied as a symlink; FROM/ is the directory that it leads to. If a file cannot be copied completely,"
-        " an error is printed, and the incomplete copy is removed, unless TO had a file of this name before."
+        " an error is printed, and the incomplete copy is removed, unless TO had a file of this name before. That file"
+        " is not touched if the free space is too small for the new one."
         " `cp -r FROM/. TO` finishes the copy of a directory that was broken off.",
     )
     parser.add_argument("-r", action="store_true", help="copy directories, with everything below them")

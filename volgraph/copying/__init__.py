@@ -1,7 +1,8 @@
 """Copies of files and trees: into a volume, out of it, or from one volume to another, as `cp -a` makes them.
 
 `copy` has the steps of a copy. `trees` says what each side has to offer: `local_tree` is the local file system,
-`volume_tree` a volume. `attributes` has the owner, mode and extended attributes that go with a copy.
+`volume_tree` a volume. `attributes` has the owner, mode and extended attributes that go with a copy. `room`
+tells whether a file can be replaced.
 
 They are imported on first use: every `Volume` can copy trees, but few do.
 """

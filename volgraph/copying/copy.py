@@ -4,7 +4,8 @@ A copy is what `cp -a` makes: it keeps modes, times (to the nanosecond), extende
 within the tree, holes, fifos, sockets and devices. If root copies, it keeps owners too.
 
 A file may break off half-way. If the copy made the file, the copy removes it, because half a file looks whole under its
-name. A file that was there before stays incomplete, and the error says so.
+name. A file that was there before stays incomplete, and the error says so. It is not touched if the new contents are
+known not to fit (see `room`).
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import attrs
 
 from volgraph.graph.lazy_attrs import define, frozen
 
+from .room import bytes_in
 from .trees import CLEAN_UP_SECONDS, Identity, Reader, Tree, Writer, identity_of
 
 Choose = Callable[[str], bool]
@@ -240,7 +242,7 @@ class Copy:
         st = item.st
         begun: list[Identity | None] = []
         try:
-            async with self.target.writing(item.there, item.is_top, begun.append) as writer:
+            async with self.target.writing(item.there, item.is_top, begun.append, bytes_in(st)) as writer:
                 size = None
                 if st.st_blocks * 512 < st.st_size:
                     size = await self._with_holes(item, reader, writer)

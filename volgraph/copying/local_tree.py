@@ -13,6 +13,7 @@ from volgraph.graph.lazy_attrs import define
 
 from ..files import IO_BYTES_MAX
 from .attributes import NO_HOLES, PRIVATE, ignoring_refused_xattrs, kept, mode_of, owner_of
+from .room import free_in, growth, no_room
 from .trees import Begun, Identity, identity_of
 
 
@@ -115,13 +116,14 @@ class LocalTree:
             yield LocalReader(path, fd, st.st_size)
 
     @asynccontextmanager
-    async def writing(self, path: str, follow: bool, begun: Begun) -> AsyncIterator[LocalWriter]:
+    async def writing(self, path: str, follow: bool, begun: Begun, needs: int = 0) -> AsyncIterator[LocalWriter]:
         with ExitStack() as stack:
             made: Identity | None = None
             try:
                 fd = stack.enter_context(opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, follow))
                 made = identity_of(os.fstat(fd))
             except FileExistsError:
+                _require_room(path, follow, needs)
                 fd = stack.enter_context(opened(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, follow))
             begun(made)
             yield LocalWriter(path, fd)
@@ -172,6 +174,16 @@ def opened(path: str, flags: int, follow: bool) -> Iterator[int]:
         yield fd
     finally:
         os.close(fd)
+
+
+def _require_room(path: str, follow: bool, needs: int) -> None:
+    try:
+        old = os.stat(path, follow_symlinks=follow)
+        lacking = growth(old, needs) - free_in(os.statvfs(path)) if mode_bits.S_ISREG(old.st_mode) else 0
+    except OSError:  # it is not known
+        return
+    if lacking > 0:
+        raise no_room(path, lacking)
 
 
 def _chown(where: str | int, st: os.stat_result, follow: bool = True) -> bool:

@@ -70,9 +70,9 @@ class Tree(Protocol):
     async def xattrs(self, path: str, follow: bool) -> Mapping[str, bytes]: ...
     def reading(self, path: str, follow: bool) -> AbstractAsyncContextManager[Reader]: ...
 
-    def writing(self, path: str, follow: bool, begun: Begun) -> AbstractAsyncContextManager[Writer]:
+    def writing(self, path: str, follow: bool, begun: Begun, needs: int = 0) -> AbstractAsyncContextManager[Writer]:
         """Make a file, or empty the one that is there. `begun` is called as soon as that has happened, also if the
-        caller is cancelled meanwhile."""
+        caller is cancelled meanwhile. ENOSPC, and the file stays as it is: there is no room for `needs` bytes."""
         ...
 
     @property

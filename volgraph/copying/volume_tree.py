@@ -15,10 +15,12 @@ from volgraph.graph.at_once import bytes_at_once
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.whole_files import WHOLE_MAX, WholeFile
 
+from ..attaching import state_of
 from ..files import File, Mode
 from ..overlaps import bricks_of
 from ..volume_files import VolumeFiles
 from .attributes import CAPABILITY, NO_HOLES, PRIVATE, ignoring_refused_xattrs, kept, mode_of, owner_of
+from .room import free_in, growth, most_for_a_file, no_room
 from .trees import CLEAN_UP_SECONDS, Begun, Identity, identity_of
 
 READ, WRITE, NEW = Mode.parse("rb"), Mode.parse("wb"), Mode.parse("xb")
@@ -118,10 +120,10 @@ class VolumeTree:
             raise OSError(errno.ENODATA, f"{top.name} has only the name of this file: other copies hold its bytes")
 
     @asynccontextmanager
-    async def writing(self, path: str, follow: bool, begun: Begun) -> AsyncIterator[VolumeWriter]:
+    async def writing(self, path: str, follow: bool, begun: Begun, needs: int = 0) -> AsyncIterator[VolumeWriter]:
         """A create that has reached a copy cannot be called back. So it runs to its end, even if the caller is
         cancelled: else an empty file would stay, and look whole."""
-        opening = self.volume.graph.tasks.start(self._made_or_emptied(path, follow))
+        opening = self.volume.graph.tasks.start(self._made_or_emptied(path, follow, needs))
         try:
             file, made = await opening
         except BaseException as error:
@@ -135,12 +137,23 @@ class VolumeTree:
         async with file:
             yield VolumeWriter(file)
 
-    async def _made_or_emptied(self, path: str, follow: bool) -> tuple[File, Identity | None]:
+    async def _made_or_emptied(self, path: str, follow: bool, needs: int) -> tuple[File, Identity | None]:
         try:
             file = await self.volume._open(path, NEW, PRIVATE, follow)
             return file, (0, file._fd.gfid.ino)
         except FileExistsError:
+            if (lacking := await self._lacks_room(path, follow, needs)) > 0:
+                raise no_room(self.named(path), lacking) from None
             return await self.volume._open(path, WRITE, PRIVATE, follow), None
+
+    async def _lacks_room(self, path: str, follow: bool, needs: int) -> float:
+        """How many bytes are known to be missing if this file gets new contents."""
+        with suppress(OSError):
+            old = await self.stat(path, follow)
+            more = growth(old, needs) if mode_bits.S_ISREG(old.st_mode) else 0
+            if more > 0 and more > (free := free_in(await self.volume.statvfs(path))):
+                return more - max(free, most_for_a_file(await state_of(self.volume.graph)))
+        return 0
 
     @property
     def whole_max(self) -> int:
