@@ -65,6 +65,7 @@ from .certificates import CA_LIST, OWN_CERT, PRIVATE_KEY, SHOWN_PASSWORD, UNUSED
 from .changed_names import one_name_a_call
 from .forwarded_locks import ForwardedLocks, anonymous
 from .lock_owners import wire_owner
+from .long_waits import LongWaits
 from .opened import OpenFds, release
 from .silent_servers import QUICK_SECONDS, is_silent, note
 from .wire import handshake
@@ -188,6 +189,7 @@ class Client(Translator):
     """All fds are open again on this connection."""
     _fds: OpenFds = attrs.field(init=False)
     _forwarded: ForwardedLocks = attrs.field(init=False, factory=ForwardedLocks)
+    _long_waits: LongWaits = attrs.field(init=False)
     _uuid: str = attrs.field(init=False, default="")
     _attempts: int = attrs.field(init=False, default=0)
     _changes_wanted: bool = attrs.field(init=False, default=False)
@@ -226,6 +228,7 @@ class Client(Translator):
 
     def __attrs_post_init__(self) -> None:
         self._fds = OpenFds(self, self.strict_locks)
+        self._long_waits = LongWaits(self, self.server)
 
     def warnings(self) -> Sequence[str]:
         if self.ssl_enabled:
@@ -536,6 +539,8 @@ class Client(Translator):
 
     def _follow_lock(self, procedure: Procedure, call: Call, args: Sequence[Any], pending: Pending) -> None:
         """Remember locks that a reconnect loses, and those to release when a client of this graph leaves."""
+        if pending.waits_for_lock:
+            self._long_waits.follow(procedure.fop, args, pending)
         if procedure.fop == "lk" and args[1] != LockCommand.GET:
             self._fds.follow_lock(call, args[0], args[2], pending)
         if call.client:

@@ -1,0 +1,76 @@
+"""Tells a person when a program has waited long for a lock that another client holds.
+
+A client that is stopped keeps its connection, and so its locks: the system answers for it. The server must not take
+them away, as the client may go on with its change at any time. The protocol does not tell who holds a lock.
+
+Locks of applications are left out: a program may hold these as long as it likes.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+from collections.abc import Sequence
+from typing import Any
+
+import attrs
+
+from volgraph.graph import Translator
+from volgraph.graph.lazy_attrs import define
+
+from .calls import Pending
+
+log = logging.getLogger("volgraph")
+
+LONG_SECONDS = 3.0
+AGAIN_SECONDS = 60.0
+"""A program that waits again and again says so only that often."""
+ADVICE = (
+    "if a program that uses the volume is stopped (Ctrl-Z, a debugger), here or on another machine, let it go on (fg,"
+    " kill -CONT) or end it"
+)
+
+
+@define(eq=False)
+class LongWaits:
+    """Those of one client."""
+
+    client: Translator
+    server: str
+    _waiting: dict[Pending, tuple[float, str]] = attrs.field(init=False, factory=dict)
+    """The requests that nobody was told of, the oldest first: since when each waits, and for what."""
+    _watching: bool = attrs.field(init=False, default=False)
+    _told_at: float = attrs.field(init=False, default=-math.inf)
+
+    def follow(self, fop: str, args: Sequence[Any], request: Pending) -> None:
+        """To be called with each request that waits until a lock is free."""
+        if fop == "lk":
+            return
+        self._waiting[request] = request.sent_at, _subject(fop, args)
+        request.when_settled(lambda: self._forget(request))
+        if not self._watching:
+            self._watching = True
+            self.client.tasks.start_daemon(self._watch())
+
+    def _forget(self, request: Pending) -> None:
+        self._waiting.pop(request, None)
+
+    async def _watch(self) -> None:
+        clock = self.client.seams.clock
+        while self._waiting:
+            request, (since, subject) = next(iter(self._waiting.items()))
+            await clock.sleep(max(0.0, max(since + LONG_SECONDS, self._told_at + AGAIN_SECONDS) - clock.monotonic()))
+            if request in self._waiting:
+                self._told_at = clock.monotonic()
+                self._waiting.clear()
+                where = f"{self.client.name} ({self.server})"
+                log.warning("waiting for another program, which has locked %s on %s: %s", subject, where, ADVICE)
+        self._watching = False
+
+
+def _subject(fop: str, args: Sequence[Any]) -> str:
+    """What is locked, for people. The arguments begin with the domain, the object, and for entry locks the name."""
+    if fop in ("entrylk", "fentrylk"):
+        return f"the name {os.fsdecode(args[2])!r}" if args[2] else "a directory"
+    return "a file or directory"
