@@ -62,6 +62,9 @@ class TasksOfBranch(Tasks):
     def start(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
         return self._whole.start(work)
 
+    def start_guard(self, guard: Coroutine[Any, Any, None]) -> None:
+        self._whole.start_guard(guard)
+
     def start_daemon(self, work: Coroutine[Any, Any, None]) -> None:
         if self._stopped:
             work.close()

@@ -28,7 +28,7 @@ class Tasks:
 
     Work (`start`) comes to an end: a graph that is closed waits for it, `DRAIN_SECONDS` at most. Daemons
     (`start_daemon`) are endless loops, such as a healer or a reconnect timer: a graph that is closed cancels them at
-    once.
+    once. What the work needs to come to an end (`start_guard`) runs as long as the work does, and is not waited for.
     """
 
     def __init__(self) -> None:
@@ -50,6 +50,7 @@ class Tasks:
         self._cancel_work: set[Callable[[], object]] = set()
         """One function for each piece of work under way."""
         self._working = 0
+        self._guards: set[Coroutine[Any, Any, Any]] = set()
         self._idle: ReplyFuture[None] | None = None
 
     @property
@@ -140,6 +141,12 @@ class Tasks:
 
         task.add_done_callback(lambda _: self._ended(task.cancel, work, future))
         return future
+
+    def start_guard(self, guard: Coroutine[Any, Any, None]) -> None:
+        """Run a loop that keeps the time limits of other work, until the graph has ended."""
+        if not self.start(guard).settled:
+            self._guards.add(guard)
+            self._working -= 1
 
     def begin(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R] | ReadyReply[R]:
         """The same for work that mostly ends without waiting: a task would cost more than the work. It begins in the
@@ -256,7 +263,10 @@ class Tasks:
         work.close()
         if not future.settled:
             future.reject(fail(errno.ENOTCONN, "the graph was closed" if self._finishing else "cancelled"))
-        self._working -= 1
+        if work in self._guards:
+            self._guards.remove(work)
+        else:
+            self._working -= 1
         self._wake_when_idle()
 
     def _wake_when_idle(self) -> None:

@@ -32,6 +32,7 @@ from volgraph.graph import (
     NewAttributes,
     ObjectsChanged,
     Outcome,
+    ParentDown,
     ParentUp,
     ProtocolError,
     ReplyFuture,
@@ -254,6 +255,8 @@ class Client(Translator):
         if isinstance(event, ParentUp) and not self._attempts:  # each parent sends this: the first one counts
             self._attempts = 1
             self.tasks.start_daemon(self._stay_connected())
+        elif isinstance(event, ParentDown) and self._attached is not None:
+            self.tasks.start_guard(self._attached.watch())  # the daemon ends now, and a server may hang all the same
         elif isinstance(event, ChangesWanted) and not self._changes_wanted:
             self._changes_wanted = True
             self._ask_for_changes()

@@ -5,6 +5,7 @@ import pytest
 
 from tests.translators.protocol.simulated import CALL, World, both_backends, in_a_world, made
 from volgraph.graph import ROOT_LOC, Call, EntryLockCommand, Flock, LockCommand, LockType
+from volgraph.translators import Client
 
 pytestmark = both_backends
 
@@ -38,3 +39,18 @@ def test_a_lock_of_an_application_is_waited_for_in_silence(backend: str, caplog:
 
     in_a_world(test, backend)
     assert not caplog.messages
+
+
+def test_a_graph_that_ends_gives_up_a_silent_server_after_the_usual_time(backend: str) -> None:
+    async def ask(client: Client) -> None:
+        await client.stat(CALL, ROOT_LOC)
+
+    async def test(world: World) -> None:
+        async with world.connected(ping_timeout=5.0) as (graph, client):
+            world.network.black_hole("client", "server")
+            work, began = graph.tasks.start(ask(client)), anyio.current_time()
+        assert anyio.current_time() - began < 6
+        with pytest.raises(OSError, match="no answer for 5 s"):
+            await work
+
+    in_a_world(test, backend)
