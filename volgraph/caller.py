@@ -34,6 +34,12 @@ FOPS_BEFORE_YIELD = 64
 SECONDS_BEFORE_YIELD = 500e-6
 
 
+def what_is_down(graph: Graph) -> str:
+    """The nodes that are down, each with its reason; "" if none is."""
+    down = [node for node in graph.nodes if node.state is State.DOWN and _tells_why(node)]
+    return "; ".join(f"{node.name}: {node.down_reason or 'down'}" for node in down)
+
+
 def _tells_why(node: Translator) -> bool:
     """Whether the reason of a node that is down is not just that all below it is. If a part of that is up, the node
     says why this is not enough: that copy may be an old one."""
@@ -98,10 +104,8 @@ class Caller:
             if owner is not None and owner.why_read_only:
                 error.strerror = f"{error.strerror} ({owner.why_read_only})"
         if error.errno == errno.ENOTCONN and error.strerror == os.strerror(errno.ENOTCONN):
-            down = [node for node in self.graph.nodes if node.state is State.DOWN]
-            if down := [node for node in down if _tells_why(node)]:
-                reasons = "; ".join(f"{node.name}: {node.down_reason or 'down'}" for node in down)
-                error.strerror = f"{error.strerror} ({reasons})"
+            reasons = what_is_down(self.graph)
+            error.strerror += f" ({reasons})" if reasons else ""
         return error
 
     @property

@@ -85,3 +85,16 @@ def test_the_program_that_has_the_disks_lets_go_and_others_come_in_by_the_other_
         vol.write_bytes("/new", b"new")
         assert owner.tell("vol.read_bytes('/new')") == "b'new'"
         assert command("eject", "--undo", spec, "a").stdout == "a is in use again\n"
+
+
+def test_other_programs_are_told_why_a_file_of_a_pool_cannot_be_reached(tmp_path: Path) -> None:
+    spec = Path(mirror(tmp_path))
+    (tmp_path / "names").mkdir()
+    names = "volume names\n  type storage/posix\n  option directory names\nend-volume\n"
+    spec.write_text(names + spec.read_text().replace("cluster/afr", "cluster/unify\n  option namespace names"))
+    with program(str(spec)):
+        disk = "a" if (tmp_path / "a/hello").exists() else "b"
+        assert command("eject", str(spec), disk).returncode == 0
+        told = command("cat", f"{spec}:/hello").stderr
+
+    assert told.endswith(f":/hello: it cannot be reached now ({disk}: it was ejected, and may be unplugged)\n")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from volgraph.graph import State
 
+from ..caller import what_is_down
 from ..healing import accept, balance, children_of_mirrors, drain, eject, forget, kept_out, look_over, undo_drain
 from ..opening import missing_copies
 from ..probing import advice, asked
@@ -100,6 +101,10 @@ async def _missing(volume: Volume, arguments: Mapping[str, Any], progress: Progr
     return await missing_copies(volume.graph)
 
 
+async def _down(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
+    return what_is_down(volume.graph)
+
+
 async def _advice(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
     return await advice(volume.graph)
 
@@ -125,6 +130,7 @@ QUESTIONS: Mapping[str, Callable[[Volume, Mapping[str, Any], Progress], Awaitabl
     "balance": _balance,
     "copies": _copies,
     "missing": _missing,
+    "down": _down,
     "advice": _advice,
     "make_way": _make_way,
 }

@@ -9,8 +9,10 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
+import anyio
 import attrs
 
 from volgraph.graph import (
@@ -45,6 +47,8 @@ OWNER_SECONDS_MAX = 300.0
 STARTS_MAX = 5
 """So often a client starts a next owner that ends before it has the disks, such as one that cannot read the spec."""
 LOOK_SECONDS = 0.3
+REASON_SECONDS = 2.0
+"""How long a call that has failed waits for the owner to say why."""
 
 COUNTERS = frozenset(("xattrop", "fxattrop"))
 NEW_NAMES = frozenset(("mknod", "mkdir", "symlink", "link", "create"))
@@ -129,7 +133,7 @@ class Outliving(Translator):
             if connection is None:
                 await self._back
                 if self.state is not State.UP:
-                    raise OSError(errno.ENOTCONN, self.down_reason)
+                    raise OSError(errno.ENOTCONN, await self._why_unreachable() or self.down_reason)
                 continue
             try:
                 return await getattr(self.client, fop.__name__)(*args, **kwargs)  # type: ignore[no-any-return]
@@ -140,10 +144,19 @@ class Outliving(Translator):
                         return done  # type: ignore[return-value]
                     if error.errno == errno.EIO:  # only the number comes over a connection, and no reason
                         raise CopiesDiffer(self.name, "if the copies differ") from None
+                    if error.errno == errno.ENOTCONN and (why := await self._why_unreachable()):
+                        raise OSError(errno.ENOTCONN, why) from None
                     raise
             if not _may_be_repeated(fop.__name__, args):
                 raise OSError(errno.EIO, "the program that had the disks has ended: this may have been written, or not")
             cut_off = True
+
+    async def _why_unreachable(self) -> str:
+        """The words for ENOTCONN that the owner's own callers get; "" if it does not tell, as an older one does not."""
+        with anyio.move_on_after(REASON_SECONDS), suppress(OSError):
+            if self.client.has_owner and (reasons := await self.client.ask("down")):
+                return f"{os.strerror(errno.ENOTCONN)} ({reasons})"
+        return ""
 
     async def _done_before(self, fop: str, error: OSError, args: tuple[Any, ...]) -> object | None:
         """The reply of a change of names that the last owner has carried out, as the next one finds. None: it is

@@ -27,8 +27,8 @@ def name_of(name: str, literal: bool = False) -> str:
 def describe(error: OSError) -> str:
     """An error in one line: `mirror.vol:/a: No such file or directory`."""
     text = error.strerror or str(error) or type(error).__name__
-    if text == os.strerror(errno.ENOTCONN):  # Linux says it of sockets
-        text = "it cannot be reached now"
+    if text.startswith(of_sockets := os.strerror(errno.ENOTCONN)):  # the reason may follow
+        text = "it cannot be reached now" + text.removeprefix(of_sockets)
     names = [os.fsdecode(name) for name in (error.filename, error.filename2) if isinstance(name, str | bytes)]
     if names:
         text = f"{' -> '.join(names)}: {text}"
