@@ -13,11 +13,13 @@ import pytest
 import volgraph
 from tests.acceptance.brick_contents import contents, differences
 from tests.acceptance.serving import Served, client
-from volgraph.graph import State, Translator
+from volgraph.graph import ROOT_GFID, State, Translator
 from volgraph.healing import without_self_heal
 from volgraph.health import health_of
 from volgraph.opening import graph_of, volume_on
 from volgraph.translators import Afr, Posix, Unify
+from volgraph.translators.cluster.afr.children import healed_by_others
+from volgraph.translators.cluster.afr.healing.crawl import Crawler
 from volgraph.translators.protocol.silent_servers import QUICK_SECONDS
 
 pytestmark = pytest.mark.anyio
@@ -174,6 +176,35 @@ async def test_servers_are_restarted_in_turn_as_soon_as_status_is_healthy(serve:
         two.kill()
         await told(volume, "c2", State.DOWN)
         assert await volume.read_bytes("/f") == (b"new" if writes else b"old")
+
+
+async def test_a_change_outlives_the_second_server_after_another_program_has_healed_the_first(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The program has seen that the first copy was blamed, and must not remember that."""
+    monkeypatch.setattr(Crawler, "wake", lambda self: None)
+    monkeypatch.setattr(healed_by_others, "ASK_SECONDS", 0.02)
+    one, two = serve("one"), serve("two")
+
+    def mirror() -> Afr:
+        return Afr("mirror", [client("c1", one), client("c2", two)])
+
+    async with volgraph.open(mirror()) as volume:
+        one.kill()
+        await told(volume, "c1", State.DOWN)
+        await volume.mkdir("/missed")
+        one.start()
+        with anyio.fail_after(UP_SECONDS):
+            while len(volume.graph.top.copies.up) < 2:
+                await volume.graph.next_change()
+            await volume.mkdir("/blamed")
+            async with volgraph.open(mirror()) as other:
+                await heal(other)
+                while (await health_of(other.graph)).verdict != "healthy":  # noqa: ASYNC110 (as a person does)
+                    await anyio.sleep(0.02)
+        assert volume.graph.top.copies.last_readable(ROOT_GFID) != {1}
+        two.kill()  # the program does not know it yet
+        await volume.mkdir("/last")
 
 
 async def test_a_program_that_starts_beside_an_older_copy_is_told_by_one_that_knows_it(serve: Serve) -> None:

@@ -42,6 +42,8 @@ class DoingWithout:
         self._away |= {number for number, child in enumerate(afr.children) if child.state is State.DOWN}
         self._away -= afr.copies.up
         unused, servers = self._away | afr.behind.children, _servers(afr)
+        if any(self._locked.get(server, set()) - unused for server in servers):
+            self._count_on_all()
         for server in servers:
             locked = self._locked.get(server, set())
             kept = locked & unused if server in self._told else set()
@@ -51,6 +53,12 @@ class DoingWithout:
                 SHARED.take(Answers(), [afr.children[server]], self._own_call(), _domain(afr, copy), wait=False)
             self._locked[server] = unused
         self._told = servers
+
+    def _count_on_all(self) -> None:
+        """Ask anew which copies of each object are good. This program may remember that one was blamed, which another
+        program has healed since: a change would fail if the other copies went in its midst."""
+        self.afr.copies.generation += 1
+        self.afr.transactions.close_all_soon()
 
     def _own_call(self) -> Call:
         """One lock owner for all."""
