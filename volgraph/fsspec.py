@@ -45,7 +45,8 @@ from .fsspec_files import (
 from .fsspec_names import FileSystemNames
 from .fsspec_options import OPTIONS, usable
 from .fsspec_paths import PROTOCOL, SpecOfUrl, divided, is_same, spec_of_chain, url_of, whole
-from .fsspec_transactions import Removed, WholeTransaction, any_is_open, transaction_of
+from .fsspec_removed import Removed
+from .fsspec_transactions import WholeTransaction, started_by_hand, transaction_of
 from .fsspec_volumes import SharedVolume
 from .text import encoded
 from .volume import Volume
@@ -75,8 +76,8 @@ class Remembered(type(AsyncFileSystem)):  # type: ignore[misc]  # fsspec has no 
 
     @property
     def thread(cls) -> int:
-        """Each thread has a filesystem of its own, as with local files; they share the volume. A transaction belongs to
-        the filesystem: with a common one, it would hold back, and perhaps throw away, what other threads write."""
+        """Each thread has a filesystem of its own, as with local files; they share the volume. Files that are opened
+        with `autocommit=False` belong to the filesystem: with a common one, another thread might commit them."""
         return threading.get_ident()
 
 
@@ -111,7 +112,6 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
                 " storage_options={'spec': SPEC}; a SPEC is a file, or gluster://HOST/VOLUME. For fsspec.generic add"
                 " inst_kwargs={'default_method': 'options'}: without it the URL is not looked at"
             )
-        self._thread = threading.get_ident()
         super().__init__(asynchronous=True, **options)  # True: no thread of fsspec, as the volume has its own
         self.asynchronous = asynchronous
         self.spec = os.fspath(spec)
@@ -158,29 +158,51 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         top, _, params = self._how
         return os.path.realpath(whole(self.spec)), top, params
 
-    def _joined(self) -> WholeTransaction | None:
-        return transaction_of(self._thread, self._which_volume()) if any_is_open() else None
-
     @property
     def _intrans(self) -> bool:
-        return self._has_begun or self._joined() is not None
+        return transaction_of(self) is not None
 
     @_intrans.setter
-    def _intrans(self, has_begun: bool) -> None:
-        self._has_begun = has_begun
+    def _intrans(self, ignored: bool) -> None:
+        """fsspec keeps this with the filesystem. Here it depends on who asks."""
 
     @property
     def transaction(self) -> WholeTransaction:
         """`with fs.transaction:` holds back what is written and removed, until the end of the block."""
-        own: WholeTransaction = (not self._has_begun and self._joined()) or super().transaction
+        own: WholeTransaction = transaction_of(self) or super().transaction
         return own
 
+    def start_transaction(self) -> WholeTransaction:
+        """Begin a transaction without a `with`."""
+        transaction = self.transaction_type(self)
+        transaction.start()
+        return transaction
+
+    def end_transaction(self) -> None:
+        """Commit what `start_transaction` has begun."""
+        (transaction_of(self) or started_by_hand(self) or self.transaction).complete()
+
     async def _set_aside(self, path: str) -> None:
-        transaction, removed = self.transaction, Removed(self._shared, self.volume, path)
-        await self._vol.lstat(path)  # an error names this path alone
-        transaction.removes(removed)
-        await self._vol.rename(path, removed.temp)
-        transaction.has_removed(path)
+        transaction, seen = self.transaction, self._seen(path)
+        removed = Removed(self._shared, self.volume, path, await self._is_directory(path))  # an error names one path
+        with transaction.making(removed):
+            if seen == path or await self._vol.exists(path):
+                await self._vol.rename(path, removed.temp)
+            transaction.pending.has_removed(removed)
+
+    def _seen(self, path: str) -> str:
+        """An asynchronous filesystem shows a transaction its own files. zarr needs that: to change a part of a chunk,
+        it reads the chunk that it has written before."""
+        transaction = transaction_of(self) if self.asynchronous else None
+        return path if transaction is None else transaction.pending.newest(path)
+
+    def _listed_as(self, transaction: WholeTransaction | None, entry: str) -> str | None:
+        """The same for an entry of a directory. None: the caller does not see it."""
+        if transaction is None:
+            return entry
+        if transaction.pending.is_removed(entry):
+            return None
+        return transaction.pending.listed_as(entry) if self.asynchronous else entry
 
     # --- URLs ------------------------------------------------------------------------------------------------------
 
@@ -220,7 +242,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
     @on_its_loop
     async def _info(self, path: str, **kwargs: Any) -> Info:
         path = self._strip_protocol(path)
-        return await self._told(path, await self._vol.lstat(path))
+        return await self._told(path, await self._vol.lstat(self._seen(path)))
 
     async def _told(self, path: str, found: os.stat_result) -> Info:
         """A symlink is told as what it leads to, or as itself if it leads nowhere."""
@@ -237,7 +259,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     @on_its_loop
     async def _exists(self, path: str, **kwargs: Any) -> bool:
-        return await self._vol.exists(self._strip_protocol(path))
+        return await self._vol.exists(self._seen(self._strip_protocol(path)))
 
     @on_its_loop
     async def _isdir(self, path: str) -> bool:
@@ -245,7 +267,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     @on_its_loop
     async def _isfile(self, path: str) -> bool:
-        return await self._vol.isfile(self._strip_protocol(path))
+        return await self._vol.isfile(self._seen(self._strip_protocol(path)))
 
     async def _walk(
         self,
@@ -293,11 +315,11 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     @on_its_loop
     async def _ls(self, path: str, detail: bool = True, **kwargs: Any) -> list[Any]:
-        path = self._strip_protocol(path)
+        path, transaction = self._strip_protocol(path), transaction_of(self)
         try:
-            hidden = self.transaction.hidden if self._intrans else ()
-            entries = [entry async for entry in self._vol.scandir(path) if entry.path not in hidden]
-            found = [await self._told(entry.path, entry.stat()) for entry in entries]
+            listing = self._vol.scandir(self._seen(path))
+            entries = [(self._listed_as(transaction, entry.path), entry) async for entry in listing]
+            found = [await self._told(name, entry.stat()) for name, entry in entries if name is not None]
         except NotADirectoryError:
             found = [await self._info(path)]
         return found if detail else [each["name"] for each in found]
@@ -313,9 +335,10 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     @on_its_loop
     async def _cat_file(self, path: str, start: int | None = None, end: int | None = None, **kwargs: Any) -> bytes:
+        path = self._seen(self._strip_protocol(path))
         if start is None and end is None:
-            return await self._vol.read_bytes(self._strip_protocol(path))
-        async with self._vol.open(self._strip_protocol(path)) as file:
+            return await self._vol.read_bytes(path)
+        async with self._vol.open(path) as file:
             first, last, _ = slice(start, end).indices((await file.stat()).st_size)
             return await file.pread(max(0, last - first), first)
 
@@ -339,7 +362,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
     @on_its_loop
     async def _cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
         if self._intrans:
-            self.transaction.refuse_to_use(self._strip_protocol(path1))
+            self.transaction.pending.refuse_to_use(self._strip_protocol(path1))
         data = await self._small(path1)
         if data is None:
             await self._makedirs(path2, exist_ok=True)
@@ -393,6 +416,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     @on_its_loop
     async def _get_file(self, rpath: str, lpath: Any, callback: Any = DEFAULT_CALLBACK, **kwargs: Any) -> None:
+        rpath = self._seen(self._strip_protocol(rpath))
         data = await self._small(rpath)
         if data is None:
             os.makedirs(lpath, exist_ok=True)
@@ -417,20 +441,16 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         """A file that is written whole: now, or at the end of the transaction."""
         if mode not in ("create", "overwrite"):
             raise ValueError(f"invalid mode: {mode!r}; write 'create' or 'overwrite'")
-        if not self._intrans:
+        if (transaction := transaction_of(self)) is None:
             async with self._copying_now(path, mode) as file:
                 yield file
             return
-        held = self._held(self.volume, self._strip_protocol(path), "xb" if mode == "create" else "wb")
-        await held.check()
-        async with self._copying_now(held.temp, "create") as file:
-            yield file
-        held.is_whole = True
-
-    def _held(self, volume: VolumeSync, path: str, mode: str) -> Held:
-        held = Held(self._shared, volume, path, mode)
-        self.transaction.files.append(held)
-        return held
+        held = Held(self._shared, self.volume, self._strip_protocol(path), "xb" if mode == "create" else "wb")
+        with transaction.making(held):
+            await held.check()
+            async with self._copying_now(held.temp, "create") as file:
+                yield file
+            held.is_whole = True
 
     @asynccontextmanager
     async def _copying_now(self, path: str, mode: str) -> AsyncIterator[File]:
@@ -494,17 +514,28 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         """`block_size` is that of the buffer; 0: no buffer."""
         size = -1 if block_size is None else block_size
         if mode in ("r", "rb") and size:
-            return Reader(self, path, size)
+            return Reader(self, self._seen(path), size)
         if "r" in mode:
             self._refuse_in_place(mode)
-            return self.volume.open(path, mode, buffering=size)
+            return self.volume.open(self._seen(path), mode, buffering=size)
         if autocommit:
             return self._with_parents(path, lambda: self.volume.open(path, mode, buffering=size))
         return self._shared.run(lambda volume: self._uncommitted(volume, path, mode))
 
     def _uncommitted(self, volume: VolumeSync, path: str, mode: str) -> Uncommitted:
-        held = self._held(volume, path, mode)
-        return Uncommitted(held, self._opened_file(held.temp, "xb"))
+        held, transaction = Held(self._shared, volume, path, mode), transaction_of(self)
+        if transaction is None:  # `autocommit=False`
+            self.transaction.files.append(held)
+            return Uncommitted(held, self._opened_file(held.temp, "xb"))
+        transaction.refuse_if_stopped(path)
+        transaction.add(held)
+        file = Uncommitted(held, self._opened_file(held.temp, "xb"))
+        try:
+            transaction.refuse_if_stopped(path)  # another thread may have ended it meanwhile
+        except OSError:
+            held.discard()
+            raise
+        return file
 
     def _refuse_in_place(self, mode: str) -> None:
         if self._intrans and set(mode) & set("+wax"):
@@ -517,6 +548,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
     @on_its_loop
     async def _streamed(self, path: str, mode: str) -> StreamedFile:
         self._refuse_in_place(mode)
+        path = self._seen(self._strip_protocol(path))
         return StreamedFile(self, await self._opened_file(path, mode), asyncio.get_running_loop())
 
     async def _opened_file(self, path: str, mode: str) -> File:

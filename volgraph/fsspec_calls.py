@@ -14,6 +14,8 @@ from fsspec import AbstractFileSystem
 
 from volgraph.graph.futures import running_loop
 
+from .fsspec_transactions import around, blocks_here
+
 if TYPE_CHECKING:
     from .fsspec import VolumeFileSystem
 
@@ -60,7 +62,10 @@ def with_blocking_twins(cls: C) -> C:
 def _blocking_twin(name: str, usual: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(usual)
     def call(self: VolumeFileSystem, *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
+        blocks = blocks_here()
+
         async def work() -> Any:
+            around.set(blocks)
             tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
             _begun.set(tasks)
             try:

@@ -7,13 +7,13 @@ import errno
 import io
 import os
 import shutil
-from collections.abc import Awaitable, Coroutine, Iterator
+from collections.abc import Awaitable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
-from .file_sync import BUFFER_BYTES, buffered
+from .file_sync import BUFFER_BYTES, buffered, layers_above
 from .files import IO_BYTES_MAX, File
 from .fsspec_volumes import SharedVolume
 from .volume import Volume
@@ -77,46 +77,63 @@ class Held:
     is_whole = False
     """There is something to commit. Otherwise the file was never handed to the program."""
     file: Uncommitted | None = None
+    _is_gone = False
 
     def __init__(self, shared: SharedVolume, volume: VolumeSync, path: str, mode: str) -> None:
-        self._volume, self.path, self._mode = volume, path, mode
-        self._leave = shared.in_use_by(self)
+        self.shared, self.volume, self.path, self.mode = shared, volume, path, mode
+        self.leave = shared.in_use_by(self)
         self.temp = hidden_beside(path)
 
     async def check(self) -> None:
         """EEXIST EISDIR, as if the file were written now."""
-        volume = self._volume._wrapped
-        if "x" in self._mode and await volume.exists(self.path):
+        volume = self.volume._wrapped
+        if "x" in self.mode and await volume.exists(self.path):
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), self.path)
         if await volume.isdir(self.path):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), self.path)
 
     def commit(self) -> None:
-        if self.file is not None:
-            self.file.close()
         if not self.is_whole:
             self.discard()
             return
-        if "a" in self._mode:
-            with self._volume.open(self.temp) as new, self._volume.open(self.path, "ab") as file:
+        close_whole([self])
+        if "a" in self.mode:
+            with self.volume.open(self.temp) as new, self.volume.open(self.path, "ab") as file:
                 shutil.copyfileobj(new, file, IO_BYTES_MAX)
-        elif "x" in self._mode:
-            self._volume.link(self.temp, self.path)  # EEXIST: another program was faster
+        elif "x" in self.mode:
+            self.volume.link(self.temp, self.path)  # EEXIST: another program was faster
         else:
-            self._volume.rename(self.temp, self.path)
+            self.volume.rename(self.temp, self.path)
         self.is_whole = False
-        if "w" in self._mode:
-            self._leave()
+        if "w" in self.mode:
+            self._is_gone = True
+            self.leave()
         else:
             self.discard()
 
     def discard(self) -> None:
+        was_made, self.is_whole = self.is_whole, False
         if self.file is not None:
             with suppress(OSError, ValueError):  # the disk is full, or Ctrl-C has closed it: its bytes are not needed
                 self.file.close()
-        with suppress(FileNotFoundError, NotADirectoryError):
-            self._volume.unlink(self.temp)
-        self._leave()
+        try:
+            if not self._is_gone:
+                self.volume.unlink(self.temp)
+        except (FileNotFoundError, NotADirectoryError, ValueError):
+            pass
+        except OSError as error:
+            if was_made or error.errno == errno.ENOTCONN:  # else it is what kept the file from being made
+                raise
+        self._is_gone = True
+        self.leave()
+
+
+def close_whole(held: Iterable[Held]) -> None:
+    """Close files that the program has left open. The text and compression over them come first, as they hold bytes
+    back."""
+    files = [each.file for each in held if each.file is not None and not each.file.closed]
+    for layer in reversed([*files, *layers_above(files)]):
+        layer.close()
 
 
 class Uncommitted(io.BufferedWriter):
@@ -131,7 +148,7 @@ class Uncommitted(io.BufferedWriter):
                 raise
             return await made_or_removed(volume._wrapped, making, held.temp)
 
-        volume, self._held = held._volume, held
+        volume, self._held = held.volume, held
         self.path, self.temp = held.path, held.temp
         buffered(super().__init__, volume._opened(made()), BUFFER_BYTES)
         held.file, held.is_whole = self, True

@@ -32,6 +32,10 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         """Remove something in a transaction."""
         raise NotImplementedError
 
+    def _seen(self, path: str) -> str:
+        """Where the file lies that the caller sees at a path."""
+        raise NotImplementedError
+
     @on_its_loop
     async def _mkdir(self, path: str, create_parents: bool = True, **kwargs: Any) -> None:
         path = self._strip_protocol(path)
@@ -58,7 +62,7 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
             await self._vol.unlink(path)
 
     async def _is_directory(self, path: str) -> bool:
-        return S_ISDIR((await self._vol.lstat(path)).st_mode)
+        return S_ISDIR((await self._vol.lstat(self._seen(path))).st_mode)
 
     @on_its_loop
     async def _rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
@@ -90,7 +94,8 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         sources, targets = await self._moved(path1, path2)
         refuse_loss(sources, targets)
         for old in sources if self._intrans else ():
-            self.transaction.refuse_to_use(old)
+            self.transaction.refuse_if_stopped(old)
+            self.transaction.pending.refuse_to_use(old)
         for old, new in zip(sources, targets, strict=True):
             await self._vol.lstat(old)  # ENOENT, before a directory is made for it
             try:
@@ -140,7 +145,7 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
     async def _is_there(self, path: str) -> bool:
         """Also a symlink that leads nowhere."""
         try:
-            await self._vol.lstat(path)
+            await self._vol.lstat(self._seen(path))
         except (FileNotFoundError, NotADirectoryError):
             return False
         return True

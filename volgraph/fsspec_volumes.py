@@ -1,4 +1,5 @@
-"""The open volume of a filesystem. It follows its spec: after an edit, the next call opens the volume anew."""
+"""The open volume of a filesystem. It follows its spec: after an edit that changes what the spec means, the next call
+opens the volume anew."""
 
 from __future__ import annotations
 
@@ -15,9 +16,15 @@ from weakref import WeakSet
 
 import attrs
 
+from volgraph.graph import Translator
+from volgraph.graph.futures import running_loop
 from volgraph.graph.lazy_attrs import define
+from volgraph.graph.options import options_of
+from volgraph.graph.render import options_set
 
 from .connecting import connect_sync
+from .opening import graph_of
+from .shell_words import SpecWords
 from .volume_sync import VolumeSync
 
 R = TypeVar("R")
@@ -38,10 +45,11 @@ class NoVolume(OSError):
 
 @define(eq=False)
 class Opened:
-    """A volume, and the state that the file of its spec had then."""
+    """A volume, the state in which the file of its spec was last seen, and what that file means."""
 
     volume: VolumeSync
     version: object
+    meaning: object
     users: WeakSet[object] = attrs.field(init=False, factory=WeakSet)
     """Calls and transactions that are under way."""
 
@@ -70,11 +78,33 @@ class SharedVolume:
     _opened: list[Opened] = attrs.field(init=False, factory=list)
     """The newest comes last. Those before it are of an earlier state of the spec, and still in use."""
     _opening: threading.Lock = attrs.field(init=False, factory=threading.Lock)
+    _unfinished: list[Callable[[], bool]] = attrs.field(init=False, factory=list)
+
+    @property
+    def words(self) -> SpecWords:
+        """The spec as a command takes it."""
+        options = [word for name, value in self.params.items() for word in ("--set", f"{name}={value}")]
+        options += ["--top", self.top] if self.top else []
+        return SpecWords("SPEC" if "\n" in self.spec else self.spec, options)
+
+    def before_each_call(self, work: Callable[[], bool]) -> None:
+        """Until it answers that it is finished."""
+        self._unfinished.append(work)
+
+    def _finish(self) -> None:
+        for work in list(self._unfinished):
+            if work():
+                self._unfinished.remove(work)
 
     def ready(self) -> Opened | None:
-        """The volume, unless it has to be opened first."""
+        """The volume, unless `open` has something to do first."""
         if (call := _call.get(None)) is not None and call[0] is self:
             return call[1]
+        if self._unfinished and all(each.volume._portal.loop is not running_loop() for each in self._opened):
+            return None
+        return self._up_to_date()
+
+    def _up_to_date(self) -> Opened | None:
         for last in self._opened[-1:]:
             if not last.is_closed() and self._version() in (None, last.version):
                 return last
@@ -84,6 +114,8 @@ class SharedVolume:
         """EBUSY: an edited spec needs disks that files of the volume before still use."""
         try:
             return self._open()
+        except FileNotFoundError as error:
+            raise NoVolume(error.errno, error.strerror, error.filename) from error
         except OSError as error:
             if error.errno != errno.EBUSY or not self._opened:
                 raise
@@ -92,21 +124,25 @@ class SharedVolume:
 
     def _open(self) -> Opened:
         with self._opening:
-            if (found := self.ready()) is not None:
+            self._finish()
+            if (found := self._up_to_date()) is not None:
                 return found
-            self._opened = [each for each in self._opened if not each.is_closed(if_unused=True)]
             version = self._version()
+            meaning = None if version is None else self._meaning()  # a spec that is half saved closes nothing
+            for last in self._opened[-1:]:
+                if not last.is_closed() and last.meaning == meaning:
+                    last.version = version  # only this volume may know which of its copies is behind
+                    return last
+            self._opened = [each for each in self._opened if not each.is_closed(if_unused=True)]
             try:
                 volume = connect_sync(self.spec, self.top, self.wait, self.params)
-            except FileNotFoundError as error:
-                raise NoVolume(error.errno, error.strerror, error.filename) from error
             except OSError as error:
                 if error.errno == errno.EBUSY and self._opened:
                     uses = [use for each in self._opened for use in each.uses()]
                     named = ", ".join(uses[:NAMED_MAX]) + " and others" * (len(uses) > NAMED_MAX)
                     raise OSError(errno.EBUSY, EDITED.format(named), self.spec) from error
                 raise
-            self._opened.append(Opened(volume, version))
+            self._opened.append(Opened(volume, version, meaning))
             return self._opened[-1]
 
     def run(self, work: Callable[[VolumeSync], R]) -> R:
@@ -138,9 +174,16 @@ class SharedVolume:
         return partial(users.discard, user)
 
     def close(self) -> None:
+        if self._unfinished:
+            with self._opening:
+                self._finish()
         opened, self._opened = self._opened, []
         for each in opened:
             each.volume.close()
+
+    def _meaning(self) -> object:
+        """The same for all ways to write one graph. SpecError."""
+        return {node.name: _meaning_of(node) for node in graph_of(self.spec, self.top, self.params).nodes}
 
     def _version(self) -> object:
         """None for a spec without a file, and for a file that is gone: its volume stays as it is."""
@@ -149,6 +192,12 @@ class SharedVolume:
         except (OSError, ValueError):
             return None
         return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+
+
+def _meaning_of(node: Translator) -> object:
+    """`options_set` hides passwords, and a new one has to be used."""
+    passwords = [getattr(node, each.field) for each in options_of(type(node)) if "password" in each.key]
+    return type(node), options_set(node), passwords, [child.name for child in node.children]
 
 
 class Token:

@@ -1119,6 +1119,25 @@ def test_an_edited_spec_is_followed_and_open_files_go_on(url: str) -> None:
         assert sorted(same.listdir("/")) == ["new", "newer"]
 
 
+def test_a_spec_that_means_the_same_keeps_its_volume(url: str) -> None:
+    """A new one would not know which copy is behind."""
+    spec = Path("mirror.vol")
+    text = spec.read_text()
+    fs, _ = fsspec.url_to_fs(f"{url}/")
+    volume = fs.volume
+    for same in (text, f"# b is being repaired\n{text}", text.replace("\n", "\n\n  ")):
+        Path("saved").write_text(same)
+        os.replace("saved", spec)
+        assert fs.volume is volume
+    spec.write_text(text[:20])
+    with pytest.raises(volgraph.SpecError):
+        fs.exists("/f")
+    spec.write_text(text)
+    assert (fs.volume is volume, fs.exists("/f")) == (True, False)
+    edit(spec)
+    assert fs.volume is not volume
+
+
 def edit(spec: Path) -> None:
     """It means the same disks, and another graph."""
     old, new = "type cluster/afr", "type cluster/afr\n  option read-subvolume b"

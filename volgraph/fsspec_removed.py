@@ -1,0 +1,64 @@
+"""What a transaction has removed. It lies hidden beside its place until the transaction ends."""
+
+from __future__ import annotations
+
+import errno
+import os
+from contextlib import suppress
+from stat import S_ISDIR
+
+from .fsspec_files import Held, hidden_beside
+from .fsspec_volumes import SharedVolume
+from .volume_sync import VolumeSync
+
+
+class Removed:
+    """A file, or a directory with all that is in it."""
+
+    def __init__(self, shared: SharedVolume, volume: VolumeSync, path: str, is_directory: bool) -> None:
+        self.shared, self.volume, self.path, self.is_directory = shared, volume, path, is_directory
+        self.temp = hidden_beside(path, ".removed")
+        self.leave = shared.in_use_by(self)
+        self.is_hidden = True
+        self.written: list[Held] = []
+        """What the transaction had written there. It counts again if only the removal is taken back."""
+        self.displaced: dict[str, str] = {}
+        """What cannot be put back, as something else has its name: where it lies, and that name."""
+
+    def commit(self) -> None:
+        with suppress(FileNotFoundError):  # it has gone with its folder
+            is_dir = S_ISDIR(self.volume.lstat(self.temp).st_mode)
+            (self.volume.rmtree if is_dir else self.volume.unlink)(self.temp)
+        self.leave()
+
+    def discard(self) -> None:
+        """EEXIST: something is `displaced`."""
+        while self.written:
+            self.written.pop().is_whole = True
+        self.displaced.clear()
+        self._put_back(self.temp, self.path)
+        self.is_hidden = False
+        self.leave()
+        for path in self.displaced.values():
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
+
+    def _put_back(self, old: str, new: str) -> None:
+        """A folder may have been made anew meanwhile."""
+        before, now = self._found(old), self._found(new)
+        if before is None:
+            return
+        if now is None:
+            self.volume.rename(old, new)
+        elif S_ISDIR(before.st_mode) and S_ISDIR(now.st_mode):
+            for name in self.volume.listdir(old):
+                self._put_back(os.path.join(old, name), os.path.join(new, name))
+            with suppress(OSError):
+                self.volume.rmdir(old)
+        else:
+            self.displaced[old] = new
+
+    def _found(self, path: str) -> os.stat_result | None:
+        try:
+            return self.volume.lstat(path)
+        except (FileNotFoundError, NotADirectoryError):
+            return None

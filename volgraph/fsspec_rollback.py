@@ -1,0 +1,109 @@
+"""Taking back the changes of a transaction. What stays hidden is named with its command, and tried again later."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+from collections import deque
+from collections.abc import Iterable, Iterator
+from functools import partial
+from pathlib import PurePosixPath
+from typing import TypeAlias
+
+from .fsspec_files import Held
+from .fsspec_removed import Removed
+
+Change: TypeAlias = Held | Removed
+
+log = logging.getLogger("volgraph")
+
+NEEDLESS_MAX = 10
+"""So many hidden files are named that nobody needs. Those that somebody needs are all named."""
+AGAIN = (
+    "This program tries again with each call on the volume. If it ends before, type the commands in this order, but"
+    " first move away whatever has taken one of these names."
+)
+DONE = "The transaction is taken back now: what was to be tried again needs no command."
+
+
+def take_back(changes: deque[Change]) -> OSError | None:
+    """The last one first. Those that fail stay in `changes`, and the first error is returned."""
+    failed: OSError | None = None
+    left: deque[Change] = deque()
+    hidden = set[str]()
+    try:
+        while changes:
+            each = changes[-1]
+            try:
+                if hidden and _lies_in(each.path, hidden):  # it would not be found, and seem done
+                    left.appendleft(each)
+                else:
+                    each.discard()
+            except OSError as error:
+                failed = failed or error
+                left.appendleft(each)
+                if isinstance(each, Removed) and not each.displaced:
+                    hidden.add(each.path)
+            changes.pop()
+    finally:
+        changes.extend(left)
+    return failed
+
+
+def _lies_in(path: str, tops: set[str]) -> bool:
+    return path in tops or any(str(above) in tops for above in PurePosixPath(path).parents)
+
+
+def put_off(changes: Iterable[Change]) -> str:
+    """Leave changes to the next call on their volume. Returns what a person has to know of them."""
+    left = [each for each in changes if isinstance(each, Held | Removed)]
+    again = [each for each in left if not _is_displaced(each) and not each.volume.closed]
+    for each in left:
+        each.leave()  # the way out of an outage may be an edit of the spec
+    for shared in {each.shared for each in again}:
+        shared.before_each_call(partial(_try_again, deque(each for each in again if each.shared is shared)))
+    return "\n".join([_told(left), *[AGAIN] * bool(again)])
+
+
+def _try_again(changes: deque[Change]) -> bool:
+    """False: the outage goes on."""
+    failed = take_back(changes)
+    if failed is not None and failed.errno == errno.ENOTCONN and not any(each.volume.closed for each in changes):
+        return False
+    log.warning("%s", _told(list(changes)) if changes else DONE)
+    return True
+
+
+def _is_displaced(change: Change) -> bool:
+    return isinstance(change, Removed) and bool(change.displaced)
+
+
+def _told(changes: list[Change]) -> str:
+    written = [each for each in reversed(changes) if isinstance(each, Held)]
+    removed = [line for each in reversed(changes) if isinstance(each, Removed) for line in _ways_back(each)]
+    return "\n".join(["The transaction could not be taken back in full:", *needless(written), *removed])
+
+
+def needless(changes: list[Held] | list[Removed]) -> Iterator[str]:
+    """Lines about hidden files that only take room."""
+    for each in changes[:NEEDLESS_MAX]:
+        command = each.shared.words.command("rm", "-rf" if isinstance(each, Removed) else "-f", path=each.temp)
+        yield f"  a hidden copy of {each.path} is not needed: {command}"
+    if len(changes) > NEEDLESS_MAX:
+        yield f"  nor are {len(changes) - NEEDLESS_MAX:,} more, each beside its place"
+
+
+def _ways_back(removed: Removed) -> Iterator[str]:
+    def moving(old: str, new: str) -> str:
+        words = removed.shared.words
+        return words.command("mv", f"{words.name}:{old}", path=new)
+
+    mark = os.urandom(3).hex()
+    for old, path in removed.displaced.items():
+        yield f"  the old {path} stays hidden, as its name is taken; to get it: {moving(old, f'{path}.old-{mark}')}"
+    if not removed.displaced:
+        path = removed.path
+        if removed.is_directory:  # `mv` would move the old one into it
+            yield f"  if the folder {path} was made anew, move it away: {moving(path, f'{path}.new-{mark}')}"
+        yield f"  {path} stays hidden; to get it back: {moving(removed.temp, path)}"
