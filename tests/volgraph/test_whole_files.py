@@ -191,7 +191,7 @@ async def test_all_get_the_file_if_only_some_pass_on_a_group(disks: str, passing
 async def test_a_pool_knows_size_and_time_of_a_whole_file_while_its_disk_is_away(tmp_path: Path) -> None:
     def pool() -> Unify:
         first, second, names = (Posix(name, directory=str(tmp_path / name)) for name in "abn")
-        return Unify("pool", [first, second], namespace=names)
+        return Unify("pool", [first, second], namespace=names, scheduler="rr")
 
     async def listed(vol: volgraph.Volume) -> dict[str, tuple[int, int]]:
         found = {name: await vol.stat(f"/{name}") for name in await vol.listdir("/")}

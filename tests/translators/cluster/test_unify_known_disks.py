@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import errno
+from typing import Any
 
 import pytest
 
 from tests.translators.cluster.unify_bench import Bench, Disks, breaches, error_of, unified
-from volgraph.graph import ROOT_LOC, State
+from volgraph.graph import ROOT_LOC, State, Translator
 from volgraph.translators.cluster.unify.known_disks import (
     ANOTHER_DISK,
     NOT_MOUNTED,
@@ -211,3 +212,22 @@ def test_a_list_of_disks_reads_back_and_a_damaged_one_is_eio() -> None:
         with pytest.raises(OSError, match="damaged") as caught:
             decoded(damaged)
         assert caught.value.errno == errno.EIO
+
+
+@pytest.mark.parametrize("then", [{}, {"c1": NOT_MOUNTED}])
+async def test_each_answer_is_its_childs_own_though_other_disks_are_kept_out_meanwhile(then: dict[str, str]) -> None:
+    async with unified(disks=Disks.blank(3)) as bench:
+        await bench.entries()
+        members = bench.top.members
+        members.keep_out({"c0": NOT_MOUNTED})
+        asking = members.ask_children(Translator.lookup, members.own_call(), ROOT_LOC)
+        lookup = bench.top.children[2].relay
+
+        def meanwhile(*args: Any) -> Any:
+            members.keep_out(then)
+            return lookup(*args)
+
+        bench.top.children[2].relay = meanwhile
+        outcomes = await asking
+
+        assert [(each.child.name, each.ok) for each in outcomes] == [("c0", False), ("c1", True), ("c2", True)]

@@ -203,12 +203,10 @@ class Members:
         would say that it has no files."""
         if not self.kept_out:
             return await fan_out(self.children, fop, *args, **kwargs)
-        taking_part = [child for child in self.children if child.name not in self.kept_out]
-        answers = iter(await fan_out(taking_part, fop, *args, **kwargs))
+        away = {child: self.why_away(child) for child in self.children if child.name in self.kept_out}  # as it is now
+        answers = iter(await fan_out([child for child in self.children if child not in away], fop, *args, **kwargs))
         return [
-            Outcome(child, error=fail(errno.ENOTCONN, self.why_away(child)))
-            if child.name in self.kept_out
-            else next(answers)
+            Outcome(child, error=fail(errno.ENOTCONN, away[child])) if child in away else next(answers)
             for child in self.children
         ]
 

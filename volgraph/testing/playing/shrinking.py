@@ -160,7 +160,7 @@ def tree_code(tree: Tree) -> str:
     if tree.namespace is not None:
         words.append(f"namespace={tree_code(tree.namespace)}")
     defaults = attrs.fields_dict(Tree)
-    options = ("quorum", "strict", "laggard_timeout") if tree.type == AFR else ()
+    options = ("quorum", "strict", "laggard_timeout", "replicate") if tree.type == AFR else ()
     words += [f"{name}={value!r}" for name in options if (value := getattr(tree, name)) != defaults[name].default]
     return f"{tree.type.rpartition('/')[2]}({', '.join(words)})"
 
