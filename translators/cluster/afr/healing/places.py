@@ -28,6 +28,7 @@ from ..verdict import contents_of, naming_full_copy
 from .healing import AfterOthers, Healing
 from .keeping import to_free_name
 from .report import NameChange
+from .stand_ins import said_of_stand_ins
 
 GFID_DIGITS = 32
 
@@ -104,6 +105,7 @@ class Places:
         asked: dict[str, Any] = {"gfid-req": iatt.gfid}
         if iatt.is_file:  # it is empty at first, and must not be read like that once the other copies are away
             asked[healing.afr.copies.keys.incomplete] = packed(Kind.DATA, 1)
+            asked |= await said_of_stand_ins(healing, iatt.gfid, holders)
         making = stamped(healing.call.with_xdata(asked), iatt.ctime_ns, Stamp.ALL)
         with naming_full_copy(healing.name(sink)):
             if iatt.is_dir:

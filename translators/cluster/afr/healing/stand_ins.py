@@ -1,10 +1,11 @@
 """Which copies of a file are to hold no bytes: all copies must say the same.
 
-They may differ for three reasons: a copy was just made by a heal, it was away when this was changed, or a program died
-while it changed it.
+They may differ because a copy was away when this was changed, or because a program died while it changed it.
 """
 
 from __future__ import annotations
+
+from collections.abc import Collection, Mapping
 
 from volgraph.graph import Gfid, Loc, Translator
 from volgraph.graph.missed import NOTHING, Missed, copy_tag
@@ -47,6 +48,17 @@ async def say_who_stands_in(healing: Healing, right: frozenset[int]) -> None:
         await healing.inspect()
         healing.require_all()  # a program may have removed the file since
         healing.afr.copies.ask_again(healing.gfid)
+
+
+async def said_of_stand_ins(healing: Healing, gfid: Gfid, holders: Collection[int]) -> Mapping[str, bytes]:
+    """The xattrs by which a new copy of a file says what all `holders` say. Without them, a client would write the
+    bytes to each copy until the file is healed, and they would stay there. `healing` is of its directory."""
+    keys = healing.afr.copies.keys
+    if healing.afr.wanted_copies.everywhere:
+        return {}
+    outcomes = await healing.on_each(holders, Translator.lookup, healing.call.with_xdata(dict(keys.asked)), Loc(gfid))
+    said = [copy.record.stand_ins for copy in copies_of(keys, outcomes).values()]
+    return keys.standing_in(frozenset.intersection(*said) - keys.arbiters) if said else {}
 
 
 async def nobody_has_bytes(healing: Healing, gfid: Gfid) -> bool:
