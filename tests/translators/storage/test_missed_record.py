@@ -297,7 +297,7 @@ async def test_a_caller_that_removes_or_replaces_an_object_is_told_what_it_was(d
         reply = await hand.top.rename(asking, at(ROOT_GFID, b"replaced"), at(ROOT_GFID, b"free"))
         assert told(reply) == [Missed(MOVED, "", moved)]
         reply = await hand.top.rename(asking, at(ROOT_GFID, b"free"), at(ROOT_GFID, b"free"))
-        assert not reply.xdata
+        assert told(reply) == [Missed(b"", "", moved), Missed(MOVED, "", moved)]  # silence would mean "anything"
         reply = await hand.top.unlink(Call(), at(ROOT_GFID, b"free"))
         assert not reply.xdata
 

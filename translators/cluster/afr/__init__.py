@@ -56,6 +56,7 @@ children: which children take part
     next_step, strangers    what a person is told about children that are kept out
     rivals, predecessors    an old disk beside its successor, or beside copies that have all been replaced since
     behind, left_behind, told_behind    a copy that misses what this program, or another one, has changed
+    doing_without        tells the servers which copies this program does not count on, for `status`
     healed_by_others     such a copy, once another program has healed it
     same_brick           two children that reach one disk
     returning            what a copy that was forgotten may know better
