@@ -34,7 +34,7 @@ async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
         target = await object_or_none(members, plain, new)
         source = await object_at(members, plain, old)
         if target is not None and target.gfid == source.gfid:
-            return await members.namespace.rename(call, old, new)  # two names of one file: nothing to do
+            return await _stay(members, call, old, new, source, target)
         movers = members.children_up if source.is_dir else holders_at(source)
         members.require_up(*movers, *(() if target is None else holders_at(target)))
         for each in filter(None, (source, target)):
@@ -48,6 +48,15 @@ async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
         return await _move(members, call, old, new, source, target, movers)
 
     return await change_names(members, (old, new), work)
+
+
+async def _stay(members: Members, call: Call, old: Loc, new: Loc, source: Found, target: Found) -> Renamed:
+    """Both are names of one object, so nothing changes. Only the holder of a file can tell an afr what stands there."""
+    moved, held = await members.namespace.rename(call, old, new), list[Renamed]()
+    if source.holder is not None and source.named and target.named and question_of(call) is not None:
+        held.append(await source.holder.rename(call, old, new))
+    reply = _reply(moved, source, held)
+    return with_stood(reply) if source.held is None and not source.is_dir else reply
 
 
 async def _owe(members: Members, old: Loc, new: Loc, source: Found, target: Found | None) -> None:
