@@ -19,7 +19,7 @@ Change: TypeAlias = Held | Removed
 log = logging.getLogger("volgraph")
 
 NEEDLESS_MAX = 10
-"""So many hidden files are named that nobody needs. Those that somebody needs are all named."""
+"""A message names this many hidden files that only take room. It names every file that has to be put back."""
 AGAIN = (
     "This program tries again with each call on the volume. If it ends before, type the commands in this order, but"
     " first move away whatever has taken one of these names."

@@ -61,7 +61,7 @@ def blocks_here() -> tuple[WholeTransaction, ...]:
 
 def transaction_of(fs: Any) -> WholeTransaction | None:
     """The one that a call takes part in, whichever filesystem of the volume has begun it. None in a forked process:
-    nobody would commit what that holds back."""
+    only its parent ends the transaction, so the child's files would stay hidden."""
     blocks = [each for each in blocks_here() if each.state is not State.IDLE and each.owner.is_in_this_process]
     volume = fs._which_volume() if blocks else None
     return _last([each for each in blocks if each.volume == volume])

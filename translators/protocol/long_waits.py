@@ -39,7 +39,7 @@ class LongWaits:
     client: Translator
     server: str
     _waiting: dict[Pending, tuple[float, str]] = attrs.field(init=False, factory=dict)
-    """The requests that nobody was told of, the oldest first: since when each waits, and for what."""
+    """The requests that no warning has named yet, the oldest first: since when each waits, and for what."""
     _watching: bool = attrs.field(init=False, default=False)
     _told_at: float = attrs.field(init=False, default=-math.inf)
 

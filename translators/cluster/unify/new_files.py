@@ -53,11 +53,11 @@ class NewFile:
         """Make the file on a child."""
         raise NotImplementedError
 
-    def was_made(self, gfid: Gfid, child: Translator, since: int) -> None:
-        """The file is complete. `since`: the number of the newest lease when the work began."""
+    def when_made(self, gfid: Gfid, child: Translator, since: int) -> None:
+        """Called once the file is complete. `since`: the number of the newest lease when the work began."""
 
-    async def is_taken(self, error: OSError, since: int) -> Made:
-        """The name is not free."""
+    async def when_taken(self, error: OSError, since: int) -> Made:
+        """Answer the caller if the name is not free."""
         raise error
 
     async def make(self) -> Made:
@@ -81,7 +81,7 @@ class NewFile:
             if error.errno != errno.EEXIST:
                 raise
             await refuse_unsettled(members, call, loc)
-            return await self.is_taken(error, since)
+            return await self.when_taken(error, since)
         try:
             if not members.leases.has_all:
                 children = await self._leased_first(children)
@@ -99,7 +99,7 @@ class NewFile:
         await (journal.remove(gfid) if gfid in journal.under_way else withdraw(members, gfid))
         self.scheduler.placed(holder)
         members.remember_place(gfid, holder, since)
-        self.was_made(gfid, holder, since)
+        self.when_made(gfid, holder, since)
         return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
 
     async def _leased_first(self, children: Sequence[Translator]) -> Sequence[Translator]:
@@ -179,11 +179,11 @@ class Create(NewFile):
     def put(self, child: Translator) -> Awaitable[Made]:
         return child.create(self.call, self.loc, self.flags | os.O_CREAT | os.O_EXCL, self.mode, self.umask, self.fd)
 
-    def was_made(self, gfid: Gfid, child: Translator, since: int) -> None:
+    def when_made(self, gfid: Gfid, child: Translator, since: int) -> None:
         self.fd.gfid = gfid
         opened(self.members, self.fd, self.flags | os.O_CREAT, child, since)
 
-    async def is_taken(self, error: OSError, since: int) -> Made:
+    async def when_taken(self, error: OSError, since: int) -> Made:
         if self.flags & os.O_EXCL:
             raise error
         members, call, loc, fd = self.members, self.call, self.loc, self.fd
@@ -200,7 +200,7 @@ class Create(NewFile):
             fd.gfid = found.gfid
             await holder.open(call, Loc(found.gfid), self.flags & ~os.O_CREAT, fd)
             held = (await holder.fstat(members.own_call(), fd)).iatt
-        self.was_made(held.gfid, holder, since)
+        self.when_made(held.gfid, holder, since)
         return Made(merged(found.entry.iatt, held), parent, parent, xdata)
 
 

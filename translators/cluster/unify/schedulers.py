@@ -87,6 +87,7 @@ class Scheduler:
         return [rooms[child] for child in in_turn if child.name not in members.draining]
 
     def placed(self, child: Translator) -> None:
+        """The child has got the file."""
         self.last = child
 
     @property

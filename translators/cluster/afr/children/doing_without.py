@@ -4,8 +4,8 @@ A server that was restarted may be healed, and look well, while a running progra
 not connected again, or has not learnt of the heal (see `behind`). If a person stopped the next server then, that
 program would lose the volume. It could never learn of the heal either, as only the newer copy can prove it.
 
-So for each such copy the program holds a shared lock of the root on the servers that it has. Nobody waits for these
-locks: they are only counted. They end with the program, and leave nothing on a disk.
+So for each such copy the program holds a shared lock of the root on the servers that it has. These locks block
+no program: `status` only counts them. They end with the program, and leave nothing on a disk.
 """
 
 from __future__ import annotations

@@ -141,11 +141,11 @@ class Run:
     with_two_places: set[Gfid] = attrs.field(factory=set)
     """Directories that have different places on two copies. The present pass could not tell which one counts."""
     leaders: dict[Gfid, int] = attrs.field(factory=dict)
-    """By object, the child whose place of it counts, whatever is on record (see `deadlocks`)."""
+    """By object, the child that decides where it stands, whatever is on record (see `deadlocks`)."""
     ranks: Sequence[int] = ()
     """The children in the order in which they become the leaders of directories."""
     remarks: dict[Gfid, list[str]] = attrs.field(factory=dict)
-    """For people, by directory: what the heal has decided there that nobody had asked for."""
+    """For people, by directory: the directories that the heal has joined, and the moves that it has undone."""
     searches_places: bool = False
     """The trees are searched for such directories. That takes long, so it is done only if nothing else helps."""
     made: dict[Gfid, set[int]] = attrs.field(factory=dict)
@@ -171,7 +171,7 @@ class Run:
         """The path of an object, if all directories above it were healed, too. Else it takes a search to find it."""
         path, passed = b"", set[Gfid]()
         while gfid != ROOT_GFID:
-            if gfid not in self.names or gfid in passed:  # two directories may each be inside the other on one copy
+            if gfid not in self.names or gfid in passed:  # the copies may differ in which directory holds which
                 return None
             passed.add(gfid)
             gfid, name = self.names[gfid]
@@ -377,8 +377,8 @@ class Healing:
         return stand_ins(self.found)
 
     def witnesses(self, holders: Collection[int], sources: frozenset[int]) -> frozenset[int]:
-        """The copies that tell whether an object exists elsewhere that the `holders` have at one name: the other good
-        ones. If there is none, as in a directory that the others had removed, all others do."""
+        """The `holders` have an object at one name. These copies tell whether it stands elsewhere: the other good ones.
+        If there is none, as in a directory that the others had removed, all others do."""
         return sources.difference(holders) or frozenset(self.members).difference(holders)
 
     def names(self, children: Iterable[int]) -> str:

@@ -347,8 +347,8 @@ class Judge:
         return Decision(first, by, beside=other | apart, merged=merged - apart)
 
     async def _has_own_past(self, name: bytes, child: int, holding: Mapping[int, Iatt], first: Iatt) -> bool:
-        """Is a copy's directory more than the same new folder as the `first` one? It is if the volume has removed it,
-        or if a copy has one of the two at another place. As one, they would show old and new files together."""
+        """Must a copy's directory stay apart from the `first` one? Yes if the volume has removed it, or if a copy has
+        one of the two at another place. As one, they would show old and new files together."""
         healing, own = self.healing, holding[child].gfid
         if await self._has_at(child, hidden_name(name, first.gfid), first.gfid):
             return False  # a killed heal has begun to join them

@@ -67,7 +67,7 @@ class Places:
             await node.link(healing.call, Loc(iatt.gfid), self.at(name))
 
     async def _move(self, child: int, old: Loc, name: bytes, iatt: Iatt, holders: Sequence[int]) -> None:
-        """People are told if this undoes a move of a directory that the volume made on this copy."""
+        """Move an object to its right name. If that undoes a move of a directory on this copy, the report says so."""
         healing, former = self.healing, _former(old.name) or old.name
         missed = await missed_at(healing.afr, healing.call, old.parent, former) if iatt.is_dir else {}
         try:
@@ -120,7 +120,7 @@ class Places:
     async def take_away(self, child: int, name: bytes, iatt: Iatt, needed: bool, holders: Collection[int]) -> None:
         """Take away what should not stand at a name, and everything below it. The `holders` all have it there.
 
-        Only an object that no good copy has is removed. Any other is moved to its right place in a later step. Until
+        Only an object that no witness has is removed. Any other is moved to its right place in a later step. Until
         then it stays at its name if that is in this directory, and not `needed` for another object. Otherwise it is set
         aside.
         """
@@ -160,7 +160,7 @@ class Places:
 
     async def become(self, child: int, name: bytes, iatt: Iatt, wanted: Iatt) -> None:
         """Give a directory the gfid that other copies have for it. No fop changes a gfid, so its names move into a new
-        directory. It is needed if the directory was made on several copies independently."""
+        directory. It is needed if the directory was made on several copies independently. Its record moves, too."""
         healing, node, call = self.healing, self.healing.child(child), self.healing.call
         below = await list_directory(node, call, iatt.gfid, needs_all=True)  # before anything is moved
         new = await self._hidden(child, name, wanted.gfid)
