@@ -27,7 +27,11 @@ NAME_BYTES_MAX = 255
 
 
 class Gfid(bytes):
-    """The 16-byte identity of a file, directory or symlink; the same on every copy."""
+    """The 16-byte identity of a file, directory or symlink; the same on every copy.
+
+    Stored bytes must not depend on it, as on the key of a cipher. They get another gfid when a heal keeps a version
+    beside, and when a disk is restored from a backup.
+    """
 
     __slots__ = ()
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -32,6 +32,7 @@ from volgraph.translators.storage.posix import Posix
 FIRST = "mkdir p; write p/1; write p/2; mkdir q; write q/1; write q/2; mkdir p/r; write p/r/1; write p/r/2"
 FOPS_MAX = 20_000
 """A heal that takes more goes in circles."""
+CHANGES_OF_NAMES = ("rename", "mkdir", "rmdir", "unlink", "link", "mknod")
 Tree = dict[str, bytes | None]
 
 
@@ -41,6 +42,8 @@ class GoesInCircles(BaseException):
 
 class Mirror:
     """Each file gets other bytes than all before, and all are of one size and time."""
+
+    share_of_cuts = 0.3
 
     def __init__(self, paths: Paths, afr: Afr, switches: list[Switch]) -> None:
         self.paths, self.afr, self.switches = paths, afr, switches
@@ -70,6 +73,10 @@ class Mirror:
             await self._look()
         elif kind == "kill":
             await self._heal_until(int(paths[0]))
+        elif kind == "wait":
+            await anyio.sleep(int(paths[0]))
+        elif kind == "cut":
+            await self._cut_short(int(paths[0]), " ".join(paths[1:]))
         else:
             before, tree = self.contents(self.here), self.on(self.here)
             if kind in ("rename", "link"):
@@ -91,8 +98,16 @@ class Mirror:
     async def change(self, kind: str, paths: list[str]) -> None:
         if kind == "write":
             await self.paths.write(paths[0], b"%04d" % next(self.numbers))
+        elif kind == "edit":  # past the volume, like the next one
+            await self._on_disk().write(paths[0], b"%04d" % next(self.numbers))
+        elif kind == "move":
+            await self._on_disk().rename(*paths)
         else:
             await (self._remove if kind == "rmtree" else getattr(self.paths, kind))(*paths)
+
+    def _on_disk(self) -> Paths:
+        self.was_changed_by_hand = True
+        return Paths(self.paths.graph, self.switches[self.here].child)
 
     async def _look(self) -> None:
         """Both disks are back, and a program looks at all that either of them has."""
@@ -104,10 +119,28 @@ class Mirror:
     async def _heal_until(self, changes: int) -> None:
         """Both disks are back, and a heal loses them after so many changes of names."""
         await self._all_back()
+        self._lose_all_after(changes, CHANGES_OF_NAMES)
+        with suppress(OSError):
+            await self.afr.heal(full=self.was_changed_by_hand)
+
+    async def _cut_short(self, calls: int, step: str) -> None:
+        """Both disks are there, and are lost in the middle of a step: nobody knows its outcome."""
+        await anyio.sleep(5)  # until no change is under way
+        before = self.contents(0)
+        self._lose_all_after(calls, (*CHANGES_OF_NAMES, "create", "xattrop"))
+        await self.do(step)
+        for switch in self.switches:
+            switch.turn(False)
+            switch.refuse = lambda name, args: None
+        self.given_up |= {b""}.union(*(before - self.contents(copy) for copy in range(len(self.switches))))
+        self.touched |= self.given_up  # it may stay, too
+        await anyio.sleep(5)
+
+    def _lose_all_after(self, calls: int, counted: Collection[str]) -> None:
         done = count()
 
         def watch(name: str, args: tuple[Any, ...]) -> OSError | None:
-            if name not in ("rename", "mkdir", "rmdir", "unlink", "link", "mknod") or next(done) < changes:
+            if name not in counted or next(done) < calls:
                 return None
             for switch in self.switches:
                 switch.turn(False)
@@ -115,8 +148,6 @@ class Mirror:
 
         for switch in self.switches:
             switch.refuse = watch
-        with suppress(OSError):
-            await self.afr.heal(full=self.was_changed_by_hand)
 
     async def _all_back(self) -> None:
         self.left |= self.contents(self.here) - {b""}  # a heal that was killed leaves empty files
@@ -134,19 +165,24 @@ class Mirror:
 
     def steps(self, chance: Random) -> Iterator[str]:
         """Each is chosen when the one before is done, so that most of them fit the tree."""
+        if chance.random() < self.share_of_cuts:
+            yield f"cut {chance.randrange(2, 7)} {self._some_change(chance)}"
         for copy in chance.choice(("01", "10", "01", "10", "010", "0")):
             yield f"only {copy}"
             for _ in range(chance.randint(2, 9)):
-                tree = self.on(self.here)
-                file = chance.choice([path for path in sorted(tree) if tree[path] is not None] or ["1"])
-                folders = [path for path in sorted(tree) if tree[path] is None]
-                folder = chance.choice(folders or ["p"])
-                new_file = f"{chance.choice([*folders, ''])}/{chance.choice('123')}".lstrip("/")
-                new_folder = f"{chance.choice([*folders, '', ''])}/{chance.choice('pqrs')}".lstrip("/")
-                of_files = (f"write {new_file}", f"write {file}", f"unlink {file}", f"link {file} {new_file}")
-                moves = (f"rename {file} {new_file}", f"rename {folder} {new_folder}")
-                yield chance.choice((*of_files, *moves, *moves, f"mkdir {new_folder}", f"rmtree {folder}"))
+                yield self._some_change(chance)
         yield from chance.choice(((), (), ("look",), (f"kill {chance.randrange(1, 12)}",)))
+
+    def _some_change(self, chance: Random) -> str:
+        tree = self.on(self.here)
+        file = chance.choice([path for path in sorted(tree) if tree[path] is not None] or ["1"])
+        folders = [path for path in sorted(tree) if tree[path] is None]
+        folder = chance.choice(folders or ["p"])
+        new_file = f"{chance.choice([*folders, ''])}/{chance.choice('123')}".lstrip("/")
+        new_folder = f"{chance.choice([*folders, '', ''])}/{chance.choice('pqrs')}".lstrip("/")
+        of_files = (f"write {new_file}", f"write {file}", f"unlink {file}", f"link {file} {new_file}")
+        moves = (f"rename {file} {new_file}", f"rename {folder} {new_folder}")
+        return chance.choice((*of_files, *moves, *moves, f"mkdir {new_folder}", f"rmtree {folder}"))
 
     async def heal(self, winner: int) -> None:
         """One heal must leave nothing but conflicts, and one decision nothing at all."""
@@ -175,6 +211,8 @@ class MirrorOfDisks(Mirror):
     """After the step "hand", a person changes the disk itself, until the other one has its turn."""
 
     by_hand = False
+    share_of_cuts = 0.0
+    """On a real disk the person's edits would follow a cut at once, and be taken for a part of it."""
 
     def root(self, copy: int) -> Path:
         return Path(self.switches[copy].child.directory)
@@ -304,11 +342,31 @@ def test_histories_that_contradict_each_other(history: str) -> None:
     [
         "only 0; hand; rename q p/q; only 1; hand; rename p q/p",
         "only 0; hand; rmtree q; rename p q",
+        "only 0; hand; rename p/r s; rmtree p; rename s p; mkdir p/q; write p/3; only 1; rmtree p; mkdir p",
+        "cut 2 rename p/2 q/2; only 1; hand; write p/1; rename p/1 q/1",
         "only 0; rename p/1 p/1; rmtree p; only 1; hand; write p/1",
     ],
 )
 def test_the_same_where_a_person_has_changed_a_disk_itself(history: str, tmp_path: Path) -> None:
     after(history, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("history", "kept"),
+    [
+        ("cut 3 write p/3; wait 600; only 0; move p/1 p/2; only 1; edit p/2", ["p/2.conflict-b1-2026-01-01"]),
+        ("cut 5 write p/1; wait 600; only 1; edit p/1", ["p/1.conflict-b1-2026-01-01"]),
+        ("cut 6 write p/1; wait 600; only 1; edit p/1; wait 600; only 0; edit p/1", ["p/1.conflict-b1-2026-01-01"]),
+    ],
+)
+def test_what_a_person_writes_on_a_disk_after_a_program_was_killed_is_kept(history: str, kept: list[str]) -> None:
+    assert files_after(history) == kept
+
+
+@pytest.mark.parametrize("calls", range(2, 7))
+@pytest.mark.parametrize("step", ["rename p/1 p/2", "rename q/1 p/2", "write p/1"])
+def test_a_killed_program_alone_leaves_no_version_beside(calls: int, step: str) -> None:
+    assert files_after(f"wait 600; cut {calls} {step}; wait 600; only 0; only 1") == []
 
 
 @pytest.mark.parametrize(

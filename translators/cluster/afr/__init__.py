@@ -89,6 +89,7 @@ healing: how copies become equal again
     notes                what each copy has noted of an object beside its bytes
     unbroken             no long file is left half healed by a program that ends soon
     edits, counted_edits    follow what a person has edited on one disk, unless there are too many such files
+    later_writes         what a person has written on a disk after a change of unknown outcome
     resolving            decides between versions, as a person says
     keeping, whereabouts    keep a person's version under another name
     versions             where such versions are, so that a person hears of them

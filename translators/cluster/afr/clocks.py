@@ -40,19 +40,19 @@ class Clocks:
         sized = iatt.size in [size for size, _ in stood.states] or child in self._suspects.children
         if stood.gfid != iatt.gfid or not sized:
             return False
-        own = await self._ahead_of_ours(child)
+        own = await self.ahead_of_ours(child)
         for other in sorted(self._copies.up - {child}):
-            differences = {mine - its for mine, its in product(own, await self._ahead_of_ours(other))}
+            differences = {mine - its for mine, its in product(own, await self.ahead_of_ours(other))}
             if any(self._suspects.holds(child, iatt, stood, ahead_ns) for ahead_ns in differences):
                 return True
         return False
 
     async def time_on(self, child: int) -> int:
         """The time on the child's disk, in ns. If its disks differ, the earliest."""
-        return self._clock.time_ns() + min(await self._ahead_of_ours(child), default=0)
+        return self._clock.time_ns() + min(await self.ahead_of_ours(child), default=0)
 
-    async def _ahead_of_ours(self, child: int) -> frozenset[int]:
-        """Empty if no disk can be asked."""
+    async def ahead_of_ours(self, child: int) -> frozenset[int]:
+        """By how many ns the clocks of the child's disks are ahead. Empty if no disk can be asked."""
         node = self._copies.children[child]
         now = self._copies.generation, [disk.state for disk in copies_below(node)]
         when, ahead = self._ahead.get(child, (None, frozenset[int]()))

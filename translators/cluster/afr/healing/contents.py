@@ -40,6 +40,7 @@ from .edits import copies_that_count, was_on_all_copies
 from .examining import choose, examine_attributes, examine_contents, examine_target
 from .healing import Healing, NotNow
 from .keeping import keep_bytes_beside
+from .later_writes import was_written_later
 from .report import NOWHERE_WHOLE
 from .unbroken import require_time
 
@@ -83,12 +84,15 @@ async def heal_data(healing: Healing, found: Callable[[Gfid], None]) -> bool:
     direction = await _decided(healing, found) if judged.split else judged
     sources, sinks = set(direction.sources), set(direction.sinks)
     source = min(sources)
+    unkept = () if judged.split else direction.sinks  # `_decided` has kept what loses
+    edited = list[int]()
     if healing.in_doubt(Kind.DATA, sources):
         source = best_file(healing.copies, sources)
+        edited += await _changed_since_doubt(healing, source, sources - {source})
         sinks |= sources - {source}
         sources = {source}
-    unkept = () if judged.split else direction.sinks  # `_decided` has kept what loses
-    edited, equal = await _changed_by_hand(healing, source, unkept)
+    behind_and_edited, equal = await _changed_by_hand(healing, source, unkept)
+    edited += behind_and_edited
     for child in edited:
         found(await keep_bytes_beside(healing, child))
     sinks -= equal
@@ -174,6 +178,23 @@ async def _changed_by_hand(healing: Healing, source: int, sinks: Collection[int]
             elif child not in healing.afr.copies.unfilled or not await was_on_all_copies(healing, child):
                 edited.append(child)
     return edited, equal
+
+
+async def _changed_since_doubt(healing: Healing, source: int, others: Collection[int]) -> list[int]:
+    """The other copies that hold something else than the source, if a person has written to any copy since the change
+    of unknown outcome. An edit of the source hides when that change was, so each of the others may be an edit, too."""
+    files = {child: healing.copies[child].iatt for child in (source, *sorted(others))}
+    if not others or not any([await was_written_later(healing, Kind.DATA, *each) for each in files.items()]):
+        return []
+    edited = list[int]()
+    for child in sorted(others):
+        for kept in (source, *edited):
+            compared = await compare_bytes(healing.afr, healing.call, {each: files[each] for each in (kept, child)})
+            if compared.alike or kept in compared.whole:
+                break
+        else:
+            edited.append(child)
+    return edited
 
 
 async def keep_edits(healing: Healing, found: Callable[[Gfid], None]) -> None:

@@ -16,13 +16,14 @@ from volgraph.graph.keys import MOVED_BY_HAND_KEY
 from volgraph.graph.lazy_attrs import define, frozen
 from volgraph.graph.missed import LACKED, UNKNOWN, Stood
 
-from ..changelog import Record
+from ..changelog import Kind, Record
 from ..on_record import OnRecord, is_what_it_missed, missed_at, missed_by_copies
 from ..reads.inspecting import ABSENT, look_for_moves, placing_copies
-from ..reads.listing import ASIDE, list_all
+from ..reads.listing import ASIDE, entries_of, list_all
 from ..verdict import Copy, conflict, standing
 from .comparing import compare_bytes
 from .healing import Healing, SplitBrain
+from .later_writes import was_written_later
 from .places import hidden_name
 from .report import Conflict
 from .resolving import Undecided
@@ -303,10 +304,28 @@ class Judge:
         gfid, by = standing(good, copies, self.sources, self.healing.afr.copies.quorum.majority)
         if gfid is None:
             return Decision(None, by)
-        beside = frozenset(
-            child for child, iatt in holding.items() if iatt.gfid != gfid and (name, child) in self.by_hand
-        )
-        return Decision(good[min(by)], by, beside)
+        losers = [child for child, iatt in holding.items() if iatt.gfid != gfid]
+        beside = [child for child in losers if await self._may_not_go(name, child, holding, good[min(by)])]
+        return Decision(good[min(by)], by, frozenset(beside))
+
+    async def _may_not_go(self, name: bytes, child: int, holding: Mapping[int, Iatt], winner: Iatt) -> bool:
+        """Is an object that has lost the vote kept beside? The cases, in their order:
+
+        1. It had no gfid, so a person has put it there: yes.
+        2. Another copy has it at another name, where this one gets it, too: no.
+        3. It is a directory: if it has names. A rename replaces only an empty one.
+        4. It is a file: if it was written long after the change, or if nothing shows that a rename has replaced it.
+        """
+        healing, iatt = self.healing, holding[child]
+        if (name, child) in self.by_hand:
+            return True
+        if await healing.any_has(self.sources - holders_of(iatt, holding), iatt.gfid):
+            return False
+        if iatt.is_dir:
+            return bool(await entries_of(healing.child(child), healing.call, iatt.gfid))
+        if await was_written_later(healing, Kind.ENTRY, child, iatt):
+            return True
+        return iatt.is_file and iatt.size > 0 and not await healing.has(child, winner.gfid)
 
     async def _copies_at_any_name(self, gfid: Gfid) -> dict[int, Copy]:
         """The copies of an object, in this directory or elsewhere. Those at a place that is known to be wrong are left

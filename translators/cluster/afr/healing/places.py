@@ -23,7 +23,7 @@ from volgraph.translators.cluster.file_names import cut
 from ..changelog import Kind, packed
 from ..on_record import forget, forget_list, missed_at, missed_by_copies, told_again, was_removed
 from ..reads.inspecting import ABSENT
-from ..reads.listing import ASIDE, entries_of, list_directory
+from ..reads.listing import ASIDE, entries_of, list_all, list_directory
 from ..verdict import contents_of, naming_full_copy
 from .healing import AfterOthers, Healing
 from .keeping import to_free_name
@@ -162,7 +162,7 @@ class Places:
         """Give a directory the gfid that other copies have for it. No fop changes a gfid, so its names move into a new
         directory. It is needed if the directory was made on several copies independently. Its record moves, too."""
         healing, node, call = self.healing, self.healing.child(child), self.healing.call
-        below = await list_directory(node, call, iatt.gfid, needs_all=True)  # before anything is moved
+        below = await list_all(node, call, iatt.gfid, needs_all=True)  # before anything is moved
         new = await self._hidden(child, name, wanted.gfid)
         if not await self._stands_at(child, new, wanted.gfid):  # else a killed heal has made it
             making = call.with_xdata({"gfid-req": wanted.gfid})
