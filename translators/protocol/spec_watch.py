@@ -12,6 +12,8 @@ import anyio
 import attrs
 
 from volgraph.graph import (
+    ChildDown,
+    ChildUp,
     Event,
     Graph,
     ParentUp,
@@ -20,17 +22,20 @@ from volgraph.graph import (
     State,
     Translator,
     children_first,
+    fail,
     link,
     option,
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.render import options_set
 from volgraph.volspec import Spec, SpecError, parse
+from volgraph.volspec.reading import SCHEME
 
 from ..features.read_only import CHANGING_FOPS
 from ..performance.pass_through import PassThrough
 from .attach import ask_for_spec, connect
 from .calls import Calls
+from .client import Client
 from .exchange import Exchange
 from .glusterd_spec import complete, refuse_local_types
 from .wire import handshake
@@ -39,8 +44,10 @@ from .wire.xdr import Reader
 log = logging.getLogger("volgraph")
 
 FIRST_SECONDS = 1.0
-"""When the watch begins. A command that is done sooner needs none."""
+"""When the watch of a spec begins that was just fetched. A command that is done sooner needs none."""
 PAUSE_SECONDS = 3.0
+NEXT_HOST_SECONDS = 2.0
+"""When the next server is asked at first, if one does not take the connection."""
 ANSWER_SECONDS = 20.0
 START_SECONDS = 20.0
 """How long the changed volume may take to come up."""
@@ -67,6 +74,9 @@ class SpecWatch(Exchange):
     listings of other clients. So changes wait until the volume is up as it is now. Open files stay open, and keep their
     fcntl locks. If the volume has new bricks, but cannot be used yet, changes fail with EROFS.
 
+    A spec that was saved may be outdated from the start. So the volume is not used before glusterd has told how it is
+    now. If the server `remote-host` does not answer, those of the bricks are asked.
+
     A volume that is opened as `gluster://HOST/ID` has this type on top if glusterd has made its spec.
     """
 
@@ -82,31 +92,52 @@ class SpecWatch(Exchange):
     """The volume has changed, and could not be used yet as it is now."""
     _told: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
     """Settled by the next word of glusterd, and by the end of the connection."""
+    _confirmed: bool = attrs.field(init=False, default=False)
+    """glusterd has told that the child has the bricks of the volume. Until then the node is not up."""
 
     def notify(self, event: Event) -> None:
-        super().notify(event)
         if isinstance(event, ParentUp) and not self._watching:
-            self._watching = True
+            spec = self.graph.spec if isinstance(self.graph, Graph) else None
+            self._watching, self._confirmed = True, spec is not None and spec.filename.startswith(SCHEME)
             self.tasks.start_daemon(self._watch())
+        if self._confirmed or not event.rises:
+            super().notify(event)
 
     async def _turn(self, name: str, args: Any) -> None:
         await super()._turn(name, args)
+        if not self._confirmed:
+            raise fail(errno.ENOTCONN, self.name)
         if self._read_only and name in CHANGING_FOPS:
             raise OSError(errno.EROFS, self._read_only)
 
     async def _watch(self) -> None:
-        await self.seams.clock.sleep(FIRST_SECONDS)
+        if self._confirmed:
+            await self.seams.clock.sleep(FIRST_SECONDS)
+        patience = NEXT_HOST_SECONDS
         while True:
-            with suppress(OSError, ProtocolError):
-                await self._listen()
+            errors = list[str]()
+            for host in self._hosts():
+                try:
+                    await self._listen(host, patience)
+                    break
+                except (OSError, ProtocolError) as error:
+                    errors.append(f"{host}: {getattr(error, 'strerror', None) or str(error) or 'no answer'}")
+            else:
+                self._stay_down(f"no glusterd tells which bricks {self.volfile_id} has now ({'; '.join(errors)})")
+            patience = ANSWER_SECONDS
             await self.seams.clock.sleep(PAUSE_SECONDS)
 
-    async def _listen(self) -> None:
+    def _hosts(self) -> list[str]:
+        """Each server of a cluster hands out the specs of its volumes."""
+        of_bricks = [node.remote_host for node in children_first(self.child) if isinstance(node, Client)]
+        return list(dict.fromkeys([self.remote_host, *of_bricks]))
+
+    async def _listen(self, host: str, patience: float) -> None:
         """Compare the spec with the known one now, and after each word of glusterd, until the connection ends."""
         calls = Calls(self, self.seams.clock.monotonic, 0, 0)
         try:
-            with anyio.fail_after(ANSWER_SECONDS):
-                await connect(self.seams.network, self.remote_host, self.remote_port, calls)
+            with anyio.fail_after(patience):
+                await connect(self.seams.network, host, self.remote_port, calls)
             while not calls.ended.settled:
                 self._told = ReplyFuture()
                 with anyio.fail_after(ANSWER_SECONDS):
@@ -116,6 +147,18 @@ class SpecWatch(Exchange):
                     await self._told
         finally:
             calls.end("the spec is no longer watched")
+
+    def _confirm(self) -> None:
+        """From now on the child is used. The parents hear what it has said so far."""
+        if not self._confirmed:
+            self._confirmed = True
+            if self.child.state is not State.UNKNOWN:
+                self.rise(ChildUp(self) if self.child.state is State.UP else ChildDown(self, self.child.down_reason))
+
+    def _stay_down(self, why: str) -> None:
+        """A saved spec may lack bricks. Through it files would be missing, and be made a second time."""
+        if not self._confirmed and why != self.down_reason:
+            self.rise(ChildDown(self, why))
 
     def connection_ended(self, calls: Calls, reason: str) -> None:
         self._told.resolve(None)
@@ -143,25 +186,31 @@ class SpecWatch(Exchange):
             return
         if essence(new.top) == essence(self.child):
             self._outdated, self._read_only = False, ""
+            self._confirm()
             return
         added = sorted(set(bricks) - set(self.bricks))
         self._no_changes = ReplyFuture() if added else None
         try:
             why_not = await self._start(new)
             if not why_not:
+                self._confirmed = True
                 await self._exchange(new.top)
                 self.bricks, self._outdated, self._read_only = tuple(bricks), False, ""
                 log.info("%s: the volume has changed, and is used as it is now", self.volfile_id)
             elif added:
                 names = ", ".join(added)
                 self._refuse_changes(f"The volume has new bricks ({names}) that cannot be used yet: {why_not}")
+            else:
+                self._confirm()
         finally:
             if self._no_changes is not None:
                 waiting, self._no_changes = self._no_changes, None
                 waiting.resolve(None)
 
     def _refuse_changes(self, why: str) -> None:
-        if why != self._read_only:
+        if not self._confirmed:
+            self._stay_down(why)
+        elif why != self._read_only:
             self._read_only = why
             log.warning("%s: %s", self.volfile_id, why)
 
@@ -177,6 +226,8 @@ class SpecWatch(Exchange):
         try:
             with anyio.move_on_after(START_SECONDS):
                 while new.top.state is not State.UP and not self._told.settled:
+                    if new.top.state is State.DOWN and not self._confirmed:
+                        break  # a program waits to hear whether the volume is up
                     await graph.next_change()
             with anyio.move_on_after(QUIET_SECONDS):
                 while any(node.state is State.UNKNOWN or not node.settled for node in nodes):

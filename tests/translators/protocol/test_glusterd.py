@@ -255,6 +255,12 @@ class Cluster:
     def opened(self) -> Opened:
         return volgraph.open("gluster://server/photos", seams=Seams(network=self.network.at("client")))
 
+    async def saved(self) -> Callable[..., Opened]:
+        """Opens the spec as it is now."""
+        seams = Seams(network=self.network.at("client"))
+        text = (await fetched("gluster://server/photos", 5, seams=seams)).to_vol()
+        return lambda edit=str: volgraph.open(edit(text), seams=seams)
+
     def names(self, number: int) -> set[str]:
         return {path.strip("/") for path in self.bricks[number].image()} - {""}
 
@@ -285,6 +291,54 @@ def test_a_brick_that_is_added_takes_part_and_files_stay_open_and_locked(backend
             assert await volume.read_bytes("/before") == b"2"
             assert len(volume.graph.find(Client)) == 3
             assert sorted(await volume.listdir("/")) == ["after", "before"]
+
+    on_simulated_time(test, backend)
+
+
+def test_a_saved_spec_is_used_only_as_the_volume_is_now(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1, 2):
+            opened = await cluster.saved()
+            async with opened() as volume:
+                await volume.write_bytes("/before", b"1")
+            cluster.specs[b"photos"] = mirror_of(0, 1, 2)
+            async with opened() as volume:
+                assert len(volume.graph.find(Client)) == 3
+                await volume.write_bytes("/after", b"1")
+            assert cluster.names(2) >= {"after"}
+
+    on_simulated_time(test, backend)
+
+
+def test_a_saved_spec_is_not_used_without_the_new_bricks(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1):
+            opened = await cluster.saved()
+            cluster.specs[b"photos"] = mirror_of(2)
+            began = anyio.current_time()
+            with pytest.raises(OSError, match=r"not up.*new bricks \(photos-client-2\) that cannot be used yet"):
+                async with opened():
+                    pass
+            assert anyio.current_time() - began < 5
+
+    on_simulated_time(test, backend)
+
+
+def test_if_the_server_of_a_saved_spec_is_gone_those_of_the_bricks_are_asked(backend: str) -> None:
+    def from_other_server(text: str) -> str:
+        bricks, _, watch = text.rpartition("remote-host server")
+        return f"{bricks}remote-host gone{watch}"
+
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1, 2):
+            opened = await cluster.saved()
+            cluster.specs[b"photos"] = mirror_of(0, 1, 2)
+            async with opened(from_other_server) as volume:
+                assert len(volume.graph.find(Client)) == 3
+            del cluster.specs[b"photos"]
+            with pytest.raises(OSError, match=r"no glusterd tells which bricks photos has now \(gone: .*; server: "):
+                async with opened(from_other_server):
+                    pass
 
     on_simulated_time(test, backend)
 
