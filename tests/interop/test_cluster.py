@@ -379,15 +379,20 @@ def test_errors_name_the_next_step(cluster: Cluster, photos: Volume, capsys: pyt
         photos.set(server_allow_insecure="on")
 
 
-def test_a_mirror_of_a_volume_and_a_local_directory_has_no_false_conflicts(photos: Volume, tmp_path: Path) -> None:
-    """glusterd lets the bricks compare by SHA-256, and a local disk does by MD5."""
-    (tmp_path / "local").mkdir()
+def mirrored_with_a_directory(volume: Volume, folder: Path) -> str:
+    (folder / "local").mkdir()
     shown = subprocess.run(
-        [sys.executable, "-m", "volgraph", "show", "--format", "vol", photos.url], capture_output=True, text=True
+        [sys.executable, "-m", "volgraph", "show", "--format", "vol", volume.url], capture_output=True, text=True
     )
     local = "volume local\n  type storage/posix\n  option directory local\nend-volume\n"
-    mirror = "volume both\n  type cluster/afr\n  subvolumes local photos-watched\nend-volume\n"
-    (tmp_path / "both.vol").write_text(shown.stdout + local + mirror)
+    mirror = f"volume both\n  type cluster/afr\n  subvolumes local {volume.name}-watched\nend-volume\n"
+    (folder / "both.vol").write_text(shown.stdout + local + mirror)
+    return f"{folder}/both.vol"
+
+
+def test_a_mirror_of_a_volume_and_a_local_directory_has_no_false_conflicts(photos: Volume, tmp_path: Path) -> None:
+    """glusterd lets the bricks compare by SHA-256, and a local disk does by MD5."""
+    mirrored_with_a_directory(photos, tmp_path)
     with volgraph.open_sync(photos.url) as vol:
         vol.mkdir("/from before")
         vol.write_bytes("/from before/file", b"old" * 100_000)
@@ -399,3 +404,20 @@ def test_a_mirror_of_a_volume_and_a_local_directory_has_no_false_conflicts(photo
         assert report.clean, report
     assert (tmp_path / "local/new").read_bytes() == b"new" * 100_000
     assert (tmp_path / "local/from before/file").read_bytes() == b"old" * 100_000
+
+
+def test_a_local_copy_of_a_volume_of_one_brick_gets_what_it_has_missed(cluster: Cluster, tmp_path: Path) -> None:
+    """The brick's index lists no marks of a mirror above."""
+    spec = mirrored_with_a_directory(cluster.volume("single", bricks=1), tmp_path)
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/changed", b"old")
+        vol.write_bytes("/removed", b"old")
+    (tmp_path / "local").rename(tmp_path / "away")
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/changed", b"new")
+        vol.unlink("/removed")
+    (tmp_path / "away").rename(tmp_path / "local")
+
+    assert main(["heal", spec]) == 0
+    assert (tmp_path / "local/changed").read_bytes() == b"new"
+    assert not (tmp_path / "local/removed").exists()

@@ -5,22 +5,24 @@ from __future__ import annotations
 import errno
 import logging
 import math
-from contextlib import suppress
-from typing import Any
+from typing import Any, ClassVar
 
 import anyio
 import attrs
 
 from volgraph.graph import (
+    Call,
     ChildDown,
     ChildUp,
     Event,
     Graph,
+    Loc,
     ParentUp,
     ProtocolError,
     ReplyFuture,
     State,
     Translator,
+    Xattrs,
     children_first,
     fail,
     link,
@@ -33,6 +35,7 @@ from volgraph.volspec.reading import SCHEME
 
 from ..features.read_only import CHANGING_FOPS
 from ..performance.pass_through import PassThrough
+from ..storage.heal_index import DIRTY_KEY, XATTROP_KEY
 from .attach import ask_for_spec, connect
 from .calls import Calls
 from .client import Client
@@ -85,6 +88,8 @@ class SpecWatch(Exchange):
     volfile_id: str = option(kinds.text, help="the name of the volume")
     bricks: tuple[str, ...] = option(kinds.words(), help="the names of the bricks in the spec")
 
+    has_other_users: ClassVar[bool] = True
+
     _watching: bool = attrs.field(init=False, default=False)
     _read_only: str = attrs.field(init=False, default="")
     """Why the volume cannot be changed now."""
@@ -109,6 +114,14 @@ class SpecWatch(Exchange):
             raise fail(errno.ENOTCONN, self.name)
         if self._read_only and name in CHANGING_FOPS:
             raise OSError(errno.EROFS, self._read_only)
+
+    async def getxattr(self, call: Call, loc: Loc, name: str | None) -> Xattrs:
+        """The bricks index only the marks of the volume itself. A mirror above would find none of its own there, and
+        take that for a sign that all is healed."""
+        if name in (XATTROP_KEY, DIRTY_KEY):
+            raise fail(errno.ENODATA, name)
+        reply: Xattrs = await self._through("getxattr", (call, loc, name), {})
+        return reply
 
     async def _watch(self) -> None:
         if self._confirmed:

@@ -343,6 +343,58 @@ def test_if_the_server_of_a_saved_spec_is_gone_those_of_the_bricks_are_asked(bac
     on_simulated_time(test, backend)
 
 
+LOCAL_COPY = """volume local
+    type storage/memory
+end-volume
+volume both
+    type cluster/afr
+    option self-heal-daemon off
+    subvolumes local photos-replicate-0-watched
+end-volume
+"""
+
+
+def test_a_mirror_does_not_undo_in_silence_what_other_users_of_a_cluster_have_done(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1), cluster.opened() as other:
+            opened = await cluster.saved()
+            async with opened(lambda text: text + LOCAL_COPY) as mirror:
+                for name in ("edited", "shortened", "removed", "left"):
+                    await mirror.write_bytes(f"/{name}", b"old")
+                    await mirror.utime(f"/{name}", (1e9, 1e9))
+                await anyio.sleep(60)
+                await other.write_bytes("/edited", b"new")
+                await other.write_bytes("/shortened", b"o")
+                await other.unlink("/removed")
+                await anyio.sleep(60)
+                assert await mirror.read_bytes("/edited") == b"new"
+
+                report = await mirror.heal()
+                assert sorted(item.path for item in report.split_brain) == [b"/edited", b"/shortened"]
+                assert await other.read_bytes("/shortened") == b"o"
+
+                report = await mirror.heal(verify=True)
+                assert [each.path for item in report.items for each in item.came_back] == [b"removed"]
+
+    on_simulated_time(test, backend)
+
+
+def test_a_mirror_of_a_cluster_tells_its_health_while_a_part_of_the_cluster_is_away(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        cluster.specs[b"photos"] = mirror_of(0, 1).replace("cluster/replicate", "cluster/distribute")
+        async with cluster.running(0), AsyncExitStack() as second:
+            await second.enter_async_context(cluster.serving(1))
+            opened = await cluster.saved()
+            async with opened(lambda text: text + LOCAL_COPY) as mirror:
+                await mirror.write_bytes("/file", b"1")
+            await second.aclose()
+            async with opened(lambda text: text + LOCAL_COPY) as mirror:
+                assert "part photos-client-1 is away" in (await health_of(mirror.graph)).sentence
+                assert not (await mirror.pending()).failed
+
+    on_simulated_time(test, backend)
+
+
 def test_a_volume_that_shrinks_and_grows_again_is_followed_each_time(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1, 2), cluster.opened() as volume:

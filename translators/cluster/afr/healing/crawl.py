@@ -29,6 +29,7 @@ from volgraph.graph import (
     State,
     Translator,
     XattropKind,
+    copies_below,
     fail,
 )
 from volgraph.graph.errors import DAMAGED
@@ -309,7 +310,9 @@ class Crawler:
                 try:
                     listed = await inside(self.afr.children[number], self.afr.copies.own_call(), gfid)
                 except OSError as error:
-                    if error.errno not in (*DAMAGED, errno.EIO):  # EIO: a unify has lost a file of this directory
+                    # EIO: a unify has lost a file of this directory. ENOTCONN: a part of a distribute is away.
+                    partly_away = error.errno == errno.ENOTCONN and len(copies_below(self.afr.children[number])) > 1
+                    if error.errno not in (*DAMAGED, errno.EIO) and not (partly_away and number in self.afr.copies.up):
                         raise
                     continue  # the heal of the directory itself tells of it
                 for iatt in listed:
@@ -612,7 +615,7 @@ class Crawler:
         - No child knows the object: its entry in the index is unlinked.
         - Otherwise an xattrop that adds zeros makes the brick look at the marks again, and update its index.
         """
-        for number in sorted(self.afr.copies.up):
+        for number in sorted(self.afr.copies.up - self.afr.choice.shared):  # these have no index of our marks
             child, call = self.afr.children[number], self.afr.copies.own_call()
             with suppress(OSError):
                 if result is Result.NOTHING:

@@ -3,7 +3,8 @@
 Such copies differ if a person has changed one of them, or if a disk has.
 
 1. It is remembered that the copies were equal, and only one has changed since: it is right (see `edits`).
-2. One copy has all that the others have, and more: it is right. The others were still being copied.
+2. One copy has all that the others have, and more: it is right. The others were still being copied. Not if one
+   of them has other users: these may have shortened the file.
 3. Each copy has something that another one lacks: a conflict, which a person decides.
 """
 
@@ -57,7 +58,7 @@ async def examine_contents(healing: Healing, quick: bool = False) -> None:
     shorter = {child for child, iatt in iatts.items() if iatt.size < iatts[longest].size}
     if quick and shorter and min(iatt.size for iatt in iatts.values()) > QUICK_BYTES_MAX:
         right = await copies_that_count(healing, [frozenset((child,)) for child in iatts], reads=False)
-        if right is None:
+        if right is None and shorter.isdisjoint(healing.afr.choice.shared):
             # Most likely the file is still being copied. If not, the heal will find that out, and keep both versions.
             await _blame(healing, iatts.keys() - shorter, shorter, NOTHING)
             return
@@ -74,7 +75,8 @@ async def examine_contents(healing: Healing, quick: bool = False) -> None:
         if compared.alike:
             return
         right = await copies_that_count(healing, compared.groups)
-        right = compared.whole if right is None else right
+        if right is None and healing.afr.choice.shared & iatts.keys() <= compared.whole:
+            right = compared.whole
     if right:
         await _blame(healing, right, iatts.keys() - right, ours(healing.gfid))
     else:
@@ -130,6 +132,12 @@ async def _blame(healing: Healing, good: Collection[int], others: Collection[int
     await healing.inspect()
     healing.require_all()  # a program may have removed the object since
     healing.afr.copies.missed(healing.gfid, others)
+
+
+def was_changed_by_others(healing: Healing) -> bool:
+    """Do the copies of a file differ in size or time, of which one has other users? These leave no marks."""
+    files = {child: copy.iatt for child, copy in healing.copies.items() if copy.iatt.is_file}
+    return not healing.afr.choice.shared.isdisjoint(files) and not healing.stand_ins and not _seem_alike(files)
 
 
 def _seem_alike(iatts: Mapping[int, Iatt]) -> bool:

@@ -222,15 +222,24 @@ class Names:
 
     def _missing_files(self) -> Iterator[MissingFile]:
         """The small files that only some copies lack, and that stand nowhere else there as far as is known. A name that
-        may have come back from an old disk is left out: it is told."""
+        comes back is left out: it is told."""
         healing, everyone = self.healing, frozenset(self.healing.members)
         for name, holding in sorted(self.holders.items()):
             iatt, by, lacking = self.decisions[name].iatt, self.decisions[name].by, everyone - holding.keys()
             small = iatt is not None and iatt.is_file and iatt.nlink == 1 and iatt.size <= BYTES_MAX
             if iatt is None or not small or not lacking or by != holding.keys() or name in self.damaged:
                 continue
-            if not any((child, iatt.gfid) in healing.strays for child in lacking) and by - healing.afr.copies.unfilled:
+            if not any((child, iatt.gfid) in healing.strays or self._comes_back(name, child) for child in lacking):
                 yield MissingFile(iatt.gfid, self.places.at(name), lacking)
+
+    def _comes_back(self, name: bytes, child: int) -> bool:
+        """May somebody have removed what a child is to get? Yes if only an old disk has it. Also if the child has other
+        users, once had the object, and has missed nothing here."""
+        afr, by = self.healing.afr, self.decisions[name].by
+        if by <= afr.copies.unfilled:
+            return True
+        is_new = self.judge.outdated(name, child) or all((name, each) in self.judge.by_hand for each in by)
+        return child in afr.choice.shared - afr.copies.unfilled and not is_new
 
     async def _tell_apart(self, name: bytes, holding: dict[int, Iatt]) -> None:
         """Give the files at a name a gfid of their own if another copy has a directory there of the same gfid. That
@@ -349,7 +358,7 @@ class Names:
         await self.places.put(child, name, decision.iatt, sorted(decision.by))
         if decision.iatt.is_dir:  # not before: two that cannot be put into each other would find each other for ever
             self.found(decision.iatt.gfid)
-        if decision.by <= self.healing.afr.copies.unfilled and not is_kept_version(name):
+        if self._comes_back(name, child) and not is_kept_version(name):
             self.healing.came_back[name] = min(decision.by)
         self.changed = self.healing.progress = True
 

@@ -13,7 +13,7 @@ from ..verdict import contents_of
 from .below import overrule
 from .contents import heal_data, heal_metadata
 from .damage import note_damage
-from .examining import contents_seem_alike, seem_alike
+from .examining import contents_seem_alike, seem_alike, was_changed_by_others
 from .healing import Damaged, Healing, NotNow, Result
 from .names import heal_names
 from .stand_ins import agree_on_stand_ins
@@ -49,6 +49,8 @@ async def _heal(healing: Healing, found: Callable[[Gfid], None]) -> Result:
     if not healing.copies:
         return Result.GONE
     await overrule(healing)
+    if was_changed_by_others(healing):
+        healing.look_into(healing.gfid)
     marked = healing.afr.suspects.being_refilled or any(copy.record.marked for copy in healing.copies.values())
     if not marked and not healing.compares and not healing.run.resolving:
         return Result.NOTHING

@@ -88,7 +88,7 @@ class HealItem:
     that have everything.
 
     `reason` says why the object is not healed, and `conflicts` what a person has to decide. `removed` are names that
-    the volume had removed while a copy was away; `came_back` those that an old disk had, which was accepted. An afr
+    the volume had removed while a copy was away; `came_back` those that may have been removed on the others. An afr
     knows `path` only if it has healed all directories above. Otherwise `Volume` fills it in. `damaged` are the copies
     whose disk finds the object damaged: a person has to repair that disk first.
     """

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from enum import IntEnum
 from typing import TYPE_CHECKING
 
 import attrs
 
-from volgraph.graph import NULL_GFID, Gfid, children_first
+from volgraph.graph import NULL_GFID, Gfid, Translator, children_first
 from volgraph.graph.lazy_attrs import define
 
 if TYPE_CHECKING:
@@ -25,16 +25,23 @@ class HashMode(IntEnum):
     FEWEST_READS = 3
 
 
+def used_by_others(children: Sequence[Translator]) -> frozenset[int]:
+    """The children of an afr on which programs change files past it."""
+    return frozenset(n for n, top in enumerate(children) if any(node.has_other_users for node in children_first(top)))
+
+
 @define(eq=False)
 class ReadChoice:
     """Chooses among good copies. If the child `preferred` has one, it is read: the option `read-subvolume` names this
-    child. Else `mode` chooses among the children in `near`, which need no network, or among all if none of those has a
-    good copy. An arbiter is never near: its listings would lack the sizes of the files."""
+    child, or it has other users. Else `mode` chooses among the children in `near`, which need no network, or among all
+    if none of those has a good copy. An arbiter is never near: its listings would lack the sizes of the files."""
 
     preferred: int | None
     near: frozenset[int]
     mode: HashMode
     children: int
+    shared: frozenset[int] = frozenset()
+    """The children that are `used_by_others`."""
     under_way: list[int] = attrs.field(init=False)
     """For each child, how many reads it has not answered yet."""
     _hashed: bool = attrs.field(init=False)
@@ -53,13 +60,14 @@ class ReadChoice:
     def asked_of(cls, afr: AfrSettings) -> ReadChoice:
         """The choice that the options of an afr ask for. A child is near if nothing below it is in another process."""
         names = [child.name for child in afr.children]
-        preferred = names.index(afr.read_subvolume) if afr.read_subvolume in names else None
+        shared = used_by_others(afr.children)  # the other copies may lack what was written there
+        preferred = names.index(afr.read_subvolume) if afr.read_subvolume in names else min(shared, default=None)
         far = {n for n, child in enumerate(afr.children) if any(node.remote for node in children_first(child))}
         near = frozenset(range(len(names))) - far if afr.choose_local and far else frozenset[int]()
         if afr.arbiter_count:
             holding = frozenset(range(len(names) - 1))
             near = near & holding or holding
-        return cls(preferred, near, HashMode(afr.read_hash_mode), len(names))
+        return cls(preferred, near, HashMode(afr.read_hash_mode), len(names), shared)
 
     def of(self, copies: Collection[int], gfid: Gfid = NULL_GFID) -> int:
         """The child to read from."""
