@@ -195,12 +195,14 @@ class Fops:
 
     @fop(FopKind.READ)
     def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Awaitable[Data]:
-        """At most `size` bytes from `offset`. EBADF not open for reading; EISDIR."""
+        """At most `size` bytes from `offset`. Fewer are the end of the file only if `end` says so, or if there are
+        none. EBADF not open for reading; EISDIR."""
         return self.relay(Fops.readv, call, fd, size, offset, flags)
 
     @fop(FopKind.DATA)
     def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Awaitable[Written]:
         """Write at `offset` (at the end if the fd is O_APPEND); `flags` are the fd's. ENOSPC EFBIG EBADF. Pre/post.
+        `count` may be less than all: then the caller sends the rest.
         xdata `glusterfs.write-is-append` is answered with 1 for a write at the end of the file."""
         return self.relay(Fops.writev, call, fd, data, offset, flags)
 

@@ -11,6 +11,7 @@ import hashlib
 from collections.abc import Sequence
 
 from volgraph.graph import Call, Checksums, Fd, Translator, fan_out
+from volgraph.graph.in_full import read_in_full
 
 FIPS_KEY = "fips-mode-rchecksum"
 """A reply with this key has a SHA-256."""
@@ -32,4 +33,4 @@ def _is_sha256(reply: Checksums) -> bool:
 
 
 async def _sha256(child: Translator, call: Call, fd: Fd, offset: int, length: int) -> bytes:
-    return hashlib.sha256((await child.readv(call, fd, length, offset)).data).digest()
+    return hashlib.sha256(await read_in_full(child, call, fd, length, offset)).digest()

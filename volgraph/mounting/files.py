@@ -55,7 +55,8 @@ class Files:
         return b"".join(pieces)
 
     async def write(self, caller: Caller, node: Node, body: Buffer) -> bytes:
-        """`body` ends with the data."""
+        """`body` ends with the data. Of pages from its cache the kernel ignores how much was written, and never sends
+        the rest: there only an error tells that a part is missing."""
         number, offset, size, how, _, flags, _ = kernel.IO.unpack_from(body)
         flags = 0 if how & kernel.WRITE_FROM_CACHE else flags & kernel.FLAGS_OF_WRITES
         file, data, top = self.session.nodes.file(number), body[kernel.IO.size :], self.session.top
@@ -65,12 +66,12 @@ class Files:
             try:
                 rest = data[done:] if done else data
                 reply = await top.writev(caller.brief, fd, rest, offset + done, flags)
+                if not reply.count:
+                    raise fail(errno.EIO, f"{done} of {size} bytes written")
             except OSError:
-                if done:
+                if done and not how & kernel.WRITE_FROM_CACHE:
                     break  # the next write will meet the same error
                 raise
-            if not reply.count:
-                break
             done += reply.count
         return kernel.WRITTEN.pack(done, 0)
 

@@ -110,6 +110,18 @@ async def test_what_is_written_is_there_when_the_file_has_moved(state: str) -> N
             assert [store.image()[f"/{name}"].xattrs["user.colour"] for store in bench.disks[:2]] == [b"red"] * 2
 
 
+@pytest.mark.parametrize(("short", "wanted"), [(0, b"THe whole text"), (1, b"THE WHole text")])
+async def test_the_copy_gets_the_same_bytes_if_one_child_writes_only_a_part(short: int, wanted: bytes) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        await move(bench, name, gfid, "4 being copied")
+        gate = bench.gates[short]
+        gate.writev = lambda call, fd, data, *rest: gate.child.writev(call, fd, data[:2], *rest)
+
+        await bench.top.writev(bench.call, Fd(gfid), b"THE WH", 0)
+        assert [contents(bench, child, name) for child in (0, 1)] == [wanted, wanted]
+
+
 async def test_a_new_mode_does_not_end_the_copying() -> None:
     async with distributed() as bench:
         name, gfid = await a_file(bench)

@@ -57,6 +57,15 @@ async def test_the_next_program_completes_what_a_killed_one_has_written_down(sha
         assert breaches(disks) == []
 
 
+async def test_a_record_of_which_only_a_part_is_written_does_not_count() -> None:
+    async with unified() as bench:
+        gate, journal = bench.namespace, bench.top.members.journal
+        gate.writev = lambda call, fd, data, *rest: gate.child.writev(call, fd, data[: HEAD_BYTES + 2], *rest)
+        assert not await journal.add(ONE, b"an intent")
+        assert journal.under_way == {}
+        assert not any(bench.disks.namespace.image()[ON_DISK].content[:HEAD_BYTES])
+
+
 async def test_a_record_that_a_loss_of_power_has_cut_short_is_no_intent() -> None:
     disks = Disks.blank(2)
     await left_by_a_killed_client(disks)

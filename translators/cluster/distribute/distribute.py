@@ -52,6 +52,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
+from volgraph.graph.in_full import write_in_full
 from volgraph.graph.translator import PASSING_BY
 from volgraph.graph.ways import Way
 
@@ -65,7 +66,7 @@ from .finding import find, place_of
 from .listing import Listing
 from .name_hash import RSYNC_NAMES
 from .room import Room
-from .using import change_file, opened, place_of_fd, places_of_fd, reader, set_attributes, use_file
+from .using import Wind, change_file, opened, place_of_fd, places_of_fd, reader, set_attributes, use_file
 
 R = TypeVar("R")
 
@@ -284,10 +285,16 @@ class Distribute(Translator):
         return await use_file(self.dht, call, fd, lambda child, call: child.readv(call, fd, size, offset, flags))
 
     def _write(self, call: Call, target: Loc | Fd, wind: Callable[[Translator, Call], Awaitable[R]]) -> Awaitable[R]:
-        return use_file(self.dht, call, target, wind, changes=True)
+        return use_file(self.dht, call, target, wind, again=lambda _: wind)
 
     def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Awaitable[Written]:
-        return self._write(call, fd, lambda child, call: child.writev(call, fd, data, offset, flags))
+        def again(written: Written) -> Wind[Written]:
+            """Either child may write only a part. The copy must get the very bytes that the file got."""
+            return lambda child, call: write_in_full(child, call, fd, memoryview(data)[: written.count], offset, flags)
+
+        return use_file(
+            self.dht, call, fd, lambda child, call: child.writev(call, fd, data, offset, flags), again=again
+        )
 
     def truncate(self, call: Call, loc: Loc, size: int) -> Awaitable[Changed]:
         at = Loc(loc.gfid)

@@ -54,9 +54,16 @@ def opened(children: Children, fd: Fd, flags: int, place: Translator) -> None:
     fd.slots[children.node] = Opened(place, flags, {place})
 
 
-async def use_file(children: Children, call: Call, target: Loc | Fd, wind: Wind[R], *, changes: bool = False) -> R:
-    """Call a fop whose reply tells the attributes of the file. `changes`: the call must also reach a copy on the
-    move."""
+async def use_file(
+    children: Children,
+    call: Call,
+    target: Loc | Fd,
+    wind: Wind[R],
+    *,
+    again: Callable[[R], Wind[R]] | None = None,
+) -> R:
+    """Call a fop whose reply tells the attributes of the file. `again` is for changes: given the reply, it tells how to
+    make the same change on a copy on the move."""
     state = _state_of(children, target)
     place = await _known_place(children, target) if state is None else state.place
     call = _seeing(call)
@@ -80,8 +87,8 @@ async def use_file(children: Children, call: Call, target: Loc | Fd, wind: Wind[
         found = await found_by_gfid(children, children.own_call(), target.gfid)
         if found.copied_to is None:
             return reply
-        if changes:
-            await _repeat(children, call, target, found.copied_to, wind)
+        if again is not None:
+            await _repeat(children, call, target, found.copied_to, again(reply))
         return _without_copied_mode(reply)
     raise fail(errno.EBUSY, f"{children.name}: the file is being moved again and again; try again")
 

@@ -21,6 +21,7 @@ from volgraph.graph import (
     Translator,
     fail,
 )
+from volgraph.graph.in_full import read_in_full, write_in_full
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.whole_listing import entries_of
 
@@ -56,6 +57,8 @@ class Copy:
     """Told of each piece that is copied for the first time."""
     is_fresh: bool = True
     """The copy has no bytes yet."""
+    is_whole: bool = False
+    """The last `catch_up` got all the bytes that it asked for. Not so if a program has cut the file meanwhile."""
 
     @classmethod
     async def begin(
@@ -89,14 +92,17 @@ class Copy:
         """Make the first `size` bytes equal, and drop what the copy has after them. Pieces of zeros stay holes."""
         call, fd = self.call, self.fd
         await self.target.ftruncate(call, fd, size)
+        self.is_whole = True
         for offset in range(0, size, PIECE_BYTES):
             await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
             length = min(PIECE_BYTES, size - offset)
             if not self.is_fresh and await self._is_equal(offset, length):
                 continue
-            data = bytes((await self.source.readv(call, fd, length, offset)).data)
+            data = bytes(await read_in_full(self.source, call, fd, length, offset))
+            if len(data) < length:
+                self.is_whole = False
             if not self.is_fresh or data.count(0) != len(data):
-                await self.target.writev(call, fd, data, offset)
+                await write_in_full(self.target, call, fd, data, offset)
             if self.is_fresh:
                 self.copied(length)
         self.is_fresh = False

@@ -17,6 +17,7 @@ from contextlib import suppress
 from struct import Struct
 
 from volgraph.graph import NULL_GFID, Call, Fd, Gfid, Translator
+from volgraph.graph.in_full import write_in_full
 
 from .hidden import JOURNAL
 
@@ -52,7 +53,10 @@ class Journal:
         self._places[gfid], self.under_way[gfid] = place, intent
         try:
             file = self._file or await self._made()
-            await self._namespace.writev(self._call, file, _HEAD.pack(gfid, len(intent)) + intent, place * RECORD_BYTES)
+            record = _HEAD.pack(gfid, len(intent)) + intent
+            if (await self._namespace.writev(self._call, file, record, place * RECORD_BYTES)).count < len(record):
+                await self.remove(gfid)  # with the rest of an older record, this part could pass for another intent
+                return False
         except OSError as error:
             if error.errno == errno.EBADF and self._file is not None:  # the namespace was down since it was opened
                 self._file = Fd(self._file.gfid, os.O_RDWR)
@@ -73,7 +77,7 @@ class Journal:
         place = self._places.pop(gfid)
         try:
             if self._file is not None:
-                await self._namespace.writev(self._call, self._file, _EMPTY, place * RECORD_BYTES)
+                await write_in_full(self._namespace, self._call, self._file, _EMPTY, place * RECORD_BYTES)
         except OSError:
             pass
         self._free.append(place)  # not before: this write could otherwise come after that of the next record

@@ -205,10 +205,12 @@ class Relocation:
             await self._check_names()
             async with self._locked():
                 now = await copy.state()
-                if now.is_file and (known is None or not _same(known, now)):
+                if now.is_file and (known is None or not _same(known, now) or not copy.is_whole):
                     if not quick:
                         return False
                     await copy.catch_up(now.size)
+                    if not copy.is_whole:
+                        raise Stays(f"{self.source.name} reads fewer than its {now.size} bytes: check that disk")
                 await copy.take_attributes(now)
                 await self._commit(copy, now)
             return True

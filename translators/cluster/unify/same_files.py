@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from volgraph.graph import Fd, Gfid, Iatt, Loc, Translator
+from volgraph.graph.in_full import read_in_full
 
 from .holders import find
 from .intents import Unsettled
@@ -15,8 +16,8 @@ async def have_same_bytes(members: Members, one: Translator, gfid: Gfid, other: 
     """Whether a file on one child has the same contents as a file on another one."""
     call, offset = members.own_call(), 0
     while True:
-        data = bytes((await one.readv(call, Fd(gfid), PIECE_BYTES, offset)).data)
-        if data != bytes((await other.readv(call, Fd(its_gfid), PIECE_BYTES, offset)).data):
+        data = bytes(await read_in_full(one, call, Fd(gfid), PIECE_BYTES, offset))
+        if data != bytes(await read_in_full(other, call, Fd(its_gfid), PIECE_BYTES, offset)):
             return False
         if not data:
             return True

@@ -14,17 +14,16 @@ from volgraph.graph import (
     ROOT_GFID,
     Buffer,
     Call,
-    Data,
     Fd,
     Gfid,
     Loc,
     Translator,
     Written,
     Xdata,
-    fail,
     started,
 )
 from volgraph.graph.at_once import MESSAGE_BYTES
+from volgraph.graph.in_full import read_in_full, write_in_full
 from volgraph.graph.keys import ITSELF_KEY
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.stamps import stamp_of
@@ -163,12 +162,10 @@ class Blocks:
                 self.forget(gfid, number)  # another client has removed it since
 
     async def read(self, call: Call, gfid: Gfid, number: int, size: int, offset: int) -> Buffer:
-        """What the block has there. It may be shorter than the range."""
+        """What the block has there. It is shorter than the range where the block ends before."""
         reading = by_itself(call)
-        reply: Data | None = await self.use(
-            call, gfid, number, lambda fd: self.shard.child.readv(reading, fd, size, offset)
-        )
-        return b"" if reply is None else reply.data
+        data = await self.use(call, gfid, number, lambda fd: read_in_full(self.shard.child, reading, fd, size, offset))
+        return b"" if data is None else data
 
     async def write(self, call: Call, gfid: Gfid, number: int, data: memoryview, offset: int, flags: int) -> int:
         """As `write_to`. The block is made if it is missing."""
@@ -180,15 +177,12 @@ class Blocks:
 
     async def write_to(self, call: Call, fd: Fd, data: memoryview, offset: int, flags: int) -> int:
         """Write to one block, the first one or another, with messages side by side. Returns by how much it takes more
-        space. ENOSPC: a part of the bytes is not written."""
+        space. After an error a part of the bytes may be written."""
         call.attributes = True  # they tell the space
 
         async def write(start: int) -> Written:
             part = data[start : start + MESSAGE_BYTES]
-            written = await self.shard.child.writev(call, fd, part, offset + start, flags)
-            if written.count < len(part):
-                raise fail(errno.ENOSPC, fd.gfid)
-            return written
+            return await write_in_full(self.shard.child, call, fd, part, offset + start, flags)
 
         if len(data) <= MESSAGE_BYTES:
             all_written = [await write(0)]

@@ -54,6 +54,7 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.at_once import MESSAGE_BYTES
+from volgraph.graph.in_full import read_in_full
 from volgraph.graph.keys import APPEND_KEY, CONTENT_KEY
 from volgraph.graph.stamps import Stamp, stamped
 from volgraph.graph.ways import Way
@@ -508,7 +509,7 @@ class Shard(Translator):
         async def read(piece: Piece) -> Buffer:
             if piece.number:
                 return await self._blocks.read(call, fd.gfid, piece.number, piece.length, piece.offset)
-            return (await self.child.readv(by_itself(call), fd, piece.length, piece.offset)).data
+            return await read_in_full(self.child, by_itself(call), fd, piece.length, piece.offset)
 
         wanted = list(pieces(block_size, offset, size))
         parts = [await read(wanted[0])] if len(wanted) == 1 else await self._blocks.side_by_side(map(read, wanted))
