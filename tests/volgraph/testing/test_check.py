@@ -6,7 +6,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from volgraph.graph import Capability, Data, ReplyFuture, Translator, fail
+from volgraph.graph import Capability, Data, ReplyFuture, Translator, Written, fail
 from volgraph.testing import like_a_directory, sweep
 from volgraph.testing.contracts.check import check
 from volgraph.testing.contracts.conformance import contracts
@@ -74,6 +74,40 @@ def test_every_broken_contract_is_named_with_what_differed() -> None:
 
     assert f"of {len(contracts())} contracts are broken" in str(caught.value)
     assert "what_is_written_is_read: contents: found b'012345678', wanted b'0123456789'" in str(caught.value)
+
+
+def only(name: str, cls: type[Translator]) -> None:
+    check(lambda child: cls("mine", [child]), only=[each for each in contracts() if each.name.startswith(name)])
+
+
+class Short(Translator):
+    """Read and write 64 KiB at most, and say so."""
+
+    async def readv(self, call: Any, fd: Any, size: int, offset: int, flags: int = 0) -> Data:
+        return await self.child.readv(call, fd, min(size, 1 << 16), offset, flags)
+
+    async def writev(self, call: Any, fd: Any, data: Any, offset: int, flags: int = 0) -> Any:
+        return await self.child.writev(call, fd, data[: 1 << 16], offset, flags)
+
+
+class ShortWithWrongEnd(Short):
+    async def readv(self, call: Any, fd: Any, size: int, offset: int, flags: int = 0) -> Data:
+        data = (await super().readv(call, fd, size, offset, flags)).data
+        return Data(data, end=len(data) < size)
+
+
+class ShortWithWrongCount(Short):
+    async def writev(self, call: Any, fd: Any, data: Any, offset: int, flags: int = 0) -> Any:
+        await super().writev(call, fd, data, offset, flags)
+        return Written(len(data))
+
+
+def test_short_reads_and_writes_pass_if_they_say_so() -> None:
+    only("large_contents", Short)
+    with pytest.raises(AssertionError, match="until readv says `end`, or has no more: found 65536, wanted 300001"):
+        only("large_contents", ShortWithWrongEnd)
+    with pytest.raises(AssertionError, match="as written: found 65536, wanted 70001"):
+        only("large_contents", ShortWithWrongCount)
 
 
 def broken_by(make: Callable[[str, list[Translator]], Translator]) -> str:

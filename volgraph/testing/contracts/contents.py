@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import errno
-import hashlib
 import os
 
 from volgraph.graph import ROOT_GFID, Capability, Fd, Loc
+from volgraph.graph.in_full import read_in_full, write_in_full
 
 from .contract import Chapter
 from .fop_bench import FopBench, at, holds, same
@@ -23,7 +23,7 @@ BEYOND = (errno.EINVAL, errno.EFBIG, errno.EOVERFLOW)
 
 
 async def read(bench: FopBench, fd: Fd, size: int = 1 << 20, offset: int = 0) -> bytes:
-    return bytes((await bench.top.readv(bench.call(), fd, size, offset)).data)
+    return bytes(await read_in_full(bench.top, bench.call(), fd, size, offset))
 
 
 # --- reading and writing -------------------------------------------------------------------------------------------
@@ -59,10 +59,18 @@ async def a_write_changes_its_range_only(bench: FopBench) -> None:
 
 @contents()
 async def large_contents_at_odd_offsets_survive(bench: FopBench) -> None:
+    """A read or a write of so much may do only a part, if `end` or `count` says so."""
     fd = await bench.created()
     for offset in range(0, len(MUCH), 70_001):
-        await bench.top.writev(bench.call(), fd, MUCH[offset : offset + 70_001], offset)
-    same(hashlib.sha256(await read(bench, fd)).digest(), hashlib.sha256(MUCH).digest(), "contents (SHA-256)")
+        piece = MUCH[offset : offset + 70_001]
+        await write_in_full(bench.top, bench.call(), fd, piece, offset)
+        size = (await bench.top.fstat(bench.call(), fd)).iatt.size
+        same(size, offset + len(piece), "size after writev has counted so many bytes as written")
+    found = await read(bench, fd)
+    same(len(found), len(MUCH), "bytes read until readv says `end`, or has no more")
+    if found != MUCH:
+        first = next(place for place, byte in enumerate(found) if byte != MUCH[place])
+        same(found[first : first + 8], MUCH[first : first + 8], f"contents at {first}")
     same(await read(bench, fd, 8192, 4095), MUCH[4095 : 4095 + 8192], "a piece across pages")
 
 

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Fd, Gfid, Iatt, Loc, ReplyFuture, Translator, started
+from volgraph.graph.in_full import read_in_full, write_in_full
 
 R = TypeVar("R")
 
@@ -60,7 +61,7 @@ class FopBench:
         """Make a file with contents, and close it."""
         fd = await self.created(name, os.O_RDWR, parent, mode)
         if data:
-            same((await self.top.writev(self.call(), fd, data, 0)).count, len(data), "bytes written")
+            same((await write_in_full(self.top, self.call(), fd, data, 0)).count, len(data), "bytes written")
         self.close(fd)
         return fd.gfid
 
@@ -108,7 +109,7 @@ class FopBench:
 
     async def contents(self, gfid: Gfid) -> bytes:
         fd = await self.opened(gfid, os.O_RDONLY)
-        data = bytes((await self.top.readv(self.call(), fd, 1 << 20, 0)).data)
+        data = bytes(await read_in_full(self.top, self.call(), fd, 1 << 20, 0))
         self.close(fd)
         return data
 

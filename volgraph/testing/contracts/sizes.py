@@ -8,6 +8,7 @@ import os
 import zlib
 
 from volgraph.graph import SEEK_DATA, SEEK_HOLE, Loc
+from volgraph.graph.in_full import write_in_full
 
 from .contents import BEYOND, DIGITS, FAR, LAST, read
 from .contract import Chapter
@@ -48,7 +49,7 @@ async def fallocate_reserves_and_grows_unless_told_not_to(bench: FopBench) -> No
 async def discard_and_zerofill_leave_zeros(bench: FopBench) -> None:
     fd = await bench.created()
     data = b"D" * 20_000
-    await bench.top.writev(bench.call(), fd, data, 0)
+    await write_in_full(bench.top, bench.call(), fd, data, 0)
     await bench.top.discard(bench.call(), fd, 1000, 10_000)
     wanted = data[:1000] + bytes(10_000) + data[11_000:]
     same(await read(bench, fd) == wanted, True, "contents after discard")
