@@ -13,6 +13,7 @@ from hypothesis import Phase, find, given, settings
 from tests.simulation.quorum import Quorum, broken
 from tests.whole_seconds import whole_seconds
 from volgraph.testing import Broken, SimLivelock, asked, hunt, play, scenes
+from volgraph.testing.playing.register import Done, wrong
 from volgraph.testing.playing.scene import read, text_of
 from volgraph.translators import Afr
 
@@ -108,6 +109,34 @@ def test_a_defect_of_a_quorum_is_found_in_a_small_scene(without, lines):
     assert len(error.replay.split(";")) <= lines
     assert str(play(error.replay, store=broken(without), copies=3)) == error.story
     assert not play(error.replay, store=Quorum, copies=3).wrong
+
+
+@pytest.mark.parametrize(
+    "scene",
+    [
+        pytest.param("0 one put x; 0.01 two put x; 0.03 two dies", id="two clients make the file"),
+        pytest.param("2 two put x; 2.02 two dies; 16 two get x; 17 a power", id="a put is read before it is synced"),
+        pytest.param(
+            "0 one put x; " * 8 + "1 two silent a; 2 two put x; 3 one put x; 5 two finds a", id="the ninth put is last"
+        ),
+    ],
+)
+def test_a_bare_disk_keeps_its_promises(scene):
+    assert not play(scene, lambda disks: disks[0], copies=1).wrong
+
+
+@pytest.mark.parametrize(
+    ("acknowledged", "loss", "kind"),
+    [(None, 4.5, ""), (None, 2.5, "back"), (None, 6.5, "back"), (3, 4.5, "lost"), (9, 4.5, "")],
+)
+def test_a_loss_of_power_excuses_only_a_put_that_was_not_acknowledged_and_read_before(acknowledged, loss, kind):
+    done = [
+        Done("one", "put", "x", 0, "x1", 1),
+        Done("one", "put", "x", 2, "x2", acknowledged or 3, "" if acknowledged else "EIO"),
+        Done("two", "get", "x", 3.5, "x2", 4),
+        Done("two", "get", "x", 5, "x1", 6),
+    ]
+    assert getattr(wrong(done, True, [loss]), "kind", "") == kind
 
 
 def test_a_name_that_was_not_synced_is_lost_with_the_power():

@@ -102,4 +102,4 @@ def perform(
         error = SimLivelock(NO_PAUSE) if isinstance(raised, SimLivelock) else innermost(raised)
         error.add_note(f"in the scene {text_of(scene)!r}")
         raise error from None
-    return Story(scene, played, *(register.wrong(played.done, played.strict) or ("", "")))
+    return Story(scene, played, *(register.wrong(played.done, played.strict, played.losses) or ("", "")))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 import attrs
@@ -49,13 +50,13 @@ class Wrong(NamedTuple):
     sentence: str
 
 
-def wrong(done: Sequence[Done], strict: bool) -> Wrong | None:
+def wrong(done: Sequence[Done], strict: bool, losses: Sequence[float] = ()) -> Wrong | None:
     """The first promise that was broken. Without `strict` reads, a put that failed may be read once and not again, as
-    another copy may not have it."""
-    return next(_all_wrong(done, strict), None)
+    another copy may not have it. `losses`: when disks lost their power."""
+    return next(_all_wrong(done, strict, losses), None)
 
 
-def _all_wrong(done: Sequence[Done], strict: bool) -> Iterator[Wrong]:
+def _all_wrong(done: Sequence[Done], strict: bool, losses: Sequence[float]) -> Iterator[Wrong]:
     for each in done:
         if each.fault:
             asked = f"{each.does} {each.value or each.key}"
@@ -69,11 +70,22 @@ def _all_wrong(done: Sequence[Done], strict: bool) -> Iterator[Wrong]:
         failed = set() if strict else {put.value for put in puts if not put.acked}
         reads = [each for each in done if each.key == key and each.does == "get" and each.acked]
         reads = [read for read in reads if read.client == LAST or read.value not in failed]
-        yield from _stale(puts, reads)
-        operations = [linearizable.write(put.value, put.called, put.returned if put.acked else NEVER) for put in puts]
-        operations += [linearizable.read(read.value, read.called, read.returned) for read in reads]
-        if conflict := linearizable.zones(operations):
-            yield Wrong("order", f"no order of the operations on {key} explains what was read: {conflict}")
+        writes = [linearizable.write(put.value, put.called, put.returned if put.acked else NEVER) for put in puts]
+        for binding in _between_losses(puts, reads, losses):
+            yield from _stale(puts, binding)
+            seen = [linearizable.read(read.value, read.called, read.returned) for read in binding]
+            if conflict := linearizable.zones([*writes, *seen]):
+                yield Wrong("order", f"no order of the operations on {key} explains what was read: {conflict}")
+
+
+def _between_losses(puts: Sequence[Done], reads: Sequence[Done], losses: Sequence[float]) -> Iterator[list[Done]]:
+    """For each time between two losses of power, the reads so far that must fit together.
+
+    Every disk shows bytes before it has synced them. So a loss may take a put that is not acknowledged by then, though
+    it has been read. Such a read binds the others up to that loss, and none after it."""
+    for since, until in pairwise([-math.inf, *losses, math.inf]):
+        unsafe = {put.value for put in puts if not put.acked or put.returned > since}
+        yield [read for read in reads if read.returned <= until and (read.called >= since or read.value not in unsafe)]
 
 
 def _stale(puts: Sequence[Done], reads: Sequence[Done]) -> Iterator[Wrong]:

@@ -8,7 +8,7 @@ import logging
 import random
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from inspect import isawaitable
 from types import NoneType
 from typing import Any, Protocol, TypeAlias
@@ -17,6 +17,7 @@ import anyio
 import anyio.abc
 import attrs
 
+from volgraph.files import File
 from volgraph.graph import Graph, Translator
 from volgraph.graph.futures import running_loop
 from volgraph.translators.cluster.afr import Afr
@@ -66,14 +67,18 @@ class Files:
         (self.volume,) = volumes
 
     async def put(self, key: str, value: bytes) -> None:
-        try:
-            opening = await self.volume.open(key, "r+b")
-        except FileNotFoundError:
-            opening = await self.volume.open(key, "wb")
-        async with opening as file:
+        async with await self._opened(key) as file:
             await file.write(value)
             await file.fsync()
         await self.volume.fsync("/")
+
+    async def _opened(self, key: str) -> File:
+        """Never with `wb`: that would empty the file that another client has just made and been promised."""
+        with suppress(FileNotFoundError):
+            return await self.volume.open(key, "r+b")
+        with suppress(FileExistsError):
+            return await self.volume.open(key, "xb")
+        return await self.volume.open(key, "r+b")
 
     async def get(self, key: str) -> bytes | None:
         try:
@@ -91,6 +96,8 @@ class Played:
     """By disk, what is on it at the end."""
     strict: bool
     """No translator has reads that may see a put that failed, once."""
+    losses: Sequence[float] = ()
+    """When disks lost their power."""
 
 
 @attrs.define(eq=False)
@@ -120,6 +127,7 @@ class Stage(Cluster):
         self.factory = factory
         self.store = store
         self.strict = True
+        self._losses: list[float] = []
 
     def client(self, host: str, **options: Any) -> Any:
         return self._store(host)
@@ -150,7 +158,7 @@ class Stage(Cluster):
             store = await opened.connected()
             for key in keys:
                 done.append(await self._read_at_last(store, key))
-        return Played(done, {name: await self._look(name) for name in self.hosts}, self.strict)
+        return Played(done, {name: await self._look(name) for name in self.hosts}, self.strict, self._losses)
 
     async def _work(self, client: str, left: deque[tuple[Line, str | None]], done: list[Done]) -> None:
         """A client whose process ends goes on with its next line in another one."""
@@ -190,8 +198,11 @@ class Stage(Cluster):
                 self.network.mend(line.who, line.what)
             case "dies" if host is None:
                 self.kill_client(line.who, AWAY_SECONDS)
-            case "power" | "dies" if host is not None:
-                await host.kill("synced" if line.does == "power" else "all")
+            case "power" if host is not None:
+                self._losses.append(anyio.current_time())
+                await host.kill("synced")
+            case "dies" if host is not None:
+                await host.kill("all")
             case "back":
                 await self.restart(line.who)
             case "full" | "room" if host is not None:
@@ -213,14 +224,17 @@ class Stage(Cluster):
 
 
 def _with_values(scene: Sequence[Line]) -> list[tuple[Line, str | None]]:
-    """The operations. The puts of x write x1, x2... in the order of the scene."""
+    """The operations. The puts of x write x1, x2... in the order of the scene; or x01, x02... if they are ten or
+    more, as a put in place must cover all of the value before it."""
     numbers: Counter[str] = Counter()
+    totals = Counter(line.what for line in scene if line.does == "put")
     found: list[tuple[Line, str | None]] = []
     for line in scene:
         if line.does == "put":
             numbers[line.what] += 1
         if line.does in OPERATIONS:
-            found.append((line, f"{line.what}{numbers[line.what]}" if line.does == "put" else None))
+            number = str(numbers[line.what]).zfill(len(str(totals[line.what])))
+            found.append((line, f"{line.what}{number}" if line.does == "put" else None))
     return found
 
 
