@@ -115,6 +115,46 @@ def test_an_afr_is_swept_as_one_writes_it() -> None:
     assert not report.violations, report
 
 
+class Cipher(Translator):
+    key = 1
+
+    def turned(self, data):
+        return bytes(byte ^ self.key for byte in bytes(data))
+
+    async def writev(self, call, fd, data, offset, flags=0):
+        return await self.child.writev(call, fd, self.turned(data), offset, flags)
+
+    async def readv(self, call, fd, size, offset, flags=0):
+        reply = await self.child.readv(call, fd, size, offset, flags)
+        return reply.with_data(self.turned(reply.data))
+
+
+class OtherCipher(Cipher):
+    key = 2
+
+
+@pytest.mark.parametrize(("search", "faults"), [(sweep, 1), (testing.sweep_heal, 0)])
+def test_a_cipher_is_not_accused_for_the_bytes_that_it_stores(search, faults: int) -> None:
+    report = search(lambda copies: Cipher("cipher", [Afr("mirror", copies)]), faults_max=faults)
+
+    assert not report.violations, report
+
+
+def test_a_fault_below_a_cipher_is_found_all_the_same() -> None:
+    def below_a_cipher(fault: str) -> SweepReport:
+        how = {"quorum": Majority(2), "invariants": ["I01", "I05"], "faults_max": 1}
+        return sweep(lambda copies: Cipher("cipher", [toy(fault)(copies)]), **how)
+
+    assert not below_a_cipher("").broken
+    assert "I05" in below_a_cipher("F10").broken
+
+
+@pytest.mark.parametrize("first", [OtherCipher, Translator])
+def test_disks_that_hold_the_same_contents_differently_are_for_hunt(first) -> None:
+    with pytest.raises(ValueError, match=r"use testing\.hunt"):
+        sweep(lambda copies: Afr("mirror", [first("one", copies[:1]), Cipher("two", copies[1:])]), faults_max=0)
+
+
 def test_drawn_schedules_follow_the_seed() -> None:
     reports = [
         sweep(toy(), WRITEV, 3, quorum=Majority(3), invariants=["I04"], drawn=50, seed=seed) for seed in (1, 1, 2)

@@ -52,7 +52,36 @@ class Bench:
         """By fingerprint of the bricks, what is on them: most trials end like an earlier one."""
         self._read: dict[object, Value | OSError] = {}
         """What a new client reads, by the children that it reaches and the fingerprint of the bricks."""
+        self._meant: dict[Value, Value] = {}
+        """By what a brick holds, what a client reads. Empty where the two are the same."""
         self._begin()
+
+    def learn_what_is_stored(self) -> bool:
+        """A cipher stores other bytes than its callers read. A change without faults tells which of them stand for the
+        values before and after. False if it does not: they differ from brick to brick, or from change to change."""
+        operation = self._operation
+        after = self._held_without_faults()
+        others = [(child,) for child, held in enumerate(self.trial.held) if held != operation.after]
+        self.read(others if operation.after in after else [self.everyone])
+        if all(seen != operation.after for _, seen in self.trial.readings[1:]):
+            return True  # a brick that holds something else has missed the change: the invariants tell
+        after |= self._held_without_faults()
+        self._prepared.back()
+        before = set(self._held(self._graph))
+        if len(before) > 1 or len(after) > 1 or before == after or operation.between:
+            return False
+        self._meant = {before.pop(): operation.before, after.pop(): operation.after}
+        self._found.clear()
+        return True
+
+    def _held_without_faults(self) -> set[Value]:
+        self.change(lambda moment: OK)
+        return set(self.trial.held)
+
+    def _held(self, graph: Graph) -> list[Value]:
+        """What each brick holds of the change."""
+        stored = (by_hand(self._operation.look(brick)) for brick in graph.find(Memory))
+        return [self._meant.get(each, each) for each in stored]
 
     def _begin(self) -> None:
         self.trial = self._operation.trial(self.names, self._quorum, self._below)
@@ -167,8 +196,7 @@ class Bench:
     def _observe(self, graph: Graph) -> None:
         left = self.trial.left_behind = tuple(_fingerprint(store) for store in self._stores)
         if left not in self._found:
-            held = [by_hand(self._operation.look(brick)) for brick in graph.find(Memory)]
-            self._found[left] = held, *self._on_disks()
+            self._found[left] = self._held(graph), *self._on_disks()
         self.trial.held, self.trial.images, self.trial.marks = self._found[left]
 
     def _on_disks(self) -> tuple[Sequence[Image], Sequence[Marks]]:

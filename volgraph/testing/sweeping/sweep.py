@@ -47,6 +47,8 @@ LATE_TOO: Mapping[Phase, Sequence[Fate]] = {
 """For replicators that leave laggards behind. An unlock is never refused: such replicators unlock between two changes,
 and the next change would wait for a lock that stays."""
 AFTER_HEAL = ("I02", "I05", "I06", "I07")
+OF_WHAT_IS_HELD = ("I01", "I05")
+"""The invariants that compare what a brick holds with what was written."""
 VIOLATIONS_KEPT = 100
 SHOWN = 3
 """A report tells of so many schedules, those with the fewest faults."""
@@ -172,7 +174,7 @@ def sweep(
     started = time.perf_counter()
     schedules = _schedules(faults_max, drawn, seed, given, part)
     seen: dict[object, Trial] = {}
-    bench = Bench(replicate, operation, copies, quorum)
+    bench = _bench(replicate, operation, copies, quorum, invariants)
     overlapping = quorums(quorum, copies) if intersecting(quorum, copies) else []
     for _ in schedules.runs():
         met: list[Fate] = []
@@ -220,7 +222,7 @@ def sweep_heal(
     report = SweepReport(f"heal of {operation.name}", copies, drawn, search="sweep_heal")
     started = time.perf_counter()
     schedules = _schedules(faults_max, drawn, seed, given, part)
-    bench = Bench(replicate, operation, copies, quorum)
+    bench = _bench(replicate, operation, copies, quorum, invariants)
     seen: dict[object, Trial] = {}
     for _ in schedules.runs():
         met: list[Fate] = []
@@ -243,6 +245,21 @@ def _refuse_others(operation: object) -> None:
     __tracebackhide__ = True
     if not isinstance(operation, Operation):
         raise TypeError(f"{operation!r} is no operation: take WRITEV, APPEND or CREATE of volgraph.testing")
+
+
+def _bench(
+    replicate: Replicate, operation: Operation, copies: int, quorum: Quorum, invariants: Collection[str]
+) -> Bench:
+    """ValueError: the invariants would accuse a translator for the way in which it stores things."""
+    __tracebackhide__ = True
+    bench = Bench(replicate, operation, copies, quorum)
+    if any(name in invariants for name in OF_WHAT_IS_HELD) and not bench.learn_what_is_stored():
+        raise ValueError(
+            "a sweep judges by the bytes on the disks, and this translator stores the same contents differently from"
+            " disk to disk, or from one time to the next, or where a sweep does not find them: use testing.hunt, which"
+            " judges only what is read"
+        )
+    return bench
 
 
 def _ended(report: SweepReport, ends: int, started: float) -> SweepReport:
