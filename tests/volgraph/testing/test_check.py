@@ -110,6 +110,32 @@ def test_short_reads_and_writes_pass_if_they_say_so() -> None:
         only("large_contents", ShortWithWrongCount)
 
 
+class Swallowing(Translator):
+    """Take a write that fails for one that is done."""
+
+    lost = False
+
+    async def writev(self, call: Any, fd: Any, data: Any, offset: int, flags: int = 0) -> Any:
+        try:
+            return await self.child.writev(call, fd, data, offset, flags)
+        except OSError:
+            self.lost = True
+            return Written(len(data))
+
+
+class TellingLate(Swallowing):
+    async def fsync(self, call: Any, fd: Any, flags: int = 0) -> Any:
+        if self.lost:
+            raise fail(errno.ENOSPC, self.name)
+        return await self.child.fsync(call, fd, flags)
+
+
+def test_the_error_of_a_write_may_come_late_but_must_come() -> None:
+    only("a_write_that_finds_no_room", TellingLate)
+    with pytest.raises(AssertionError, match="the disk was full, but writev counted 300001 bytes"):
+        only("a_write_that_finds_no_room", Swallowing)
+
+
 def broken_by(make: Callable[[str, list[Translator]], Translator]) -> str:
     with pytest.raises(AssertionError) as caught:
         check(lambda child: make("tested", [child]))

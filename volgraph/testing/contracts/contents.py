@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import errno
 import os
+from contextlib import suppress
 
-from volgraph.graph import ROOT_GFID, Capability, Fd, Loc
+from volgraph.graph import ROOT_GFID, Capability, Fd, Loc, children_first
 from volgraph.graph.in_full import read_in_full, write_in_full
+from volgraph.translators.storage.memory import Memory
+from volgraph.translators.storage.memory.sparse import PAGE
 
 from .contract import Chapter
 from .fop_bench import FopBench, at, holds, same
@@ -72,6 +75,28 @@ async def large_contents_at_odd_offsets_survive(bench: FopBench) -> None:
         first = next(place for place, byte in enumerate(found) if byte != MUCH[place])
         same(found[first : first + 8], MUCH[first : first + 8], f"contents at {first}")
     same(await read(bench, fd, 8192, 4095), MUCH[4095 : 4095 + 8192], "a piece across pages")
+
+
+@contents()
+async def a_write_that_finds_no_room_is_not_acknowledged(bench: FopBench) -> None:
+    """The error may come as late as with fsync or flush. Only bricks in memory can be filled here."""
+    fd = await bench.created()
+    await bench.top.writev(bench.call(), fd, DIGITS, 0)
+    limits = {node: node.size_limit for node in children_first(bench.top) if isinstance(node, Memory)}
+    for brick in limits:
+        brick.size_limit = max(1, brick.store.pages) * PAGE
+    acknowledged = b""
+    with suppress(OSError):
+        count = (await bench.top.writev(bench.call(), fd, MUCH, len(DIGITS))).count
+        await bench.top.fsync(bench.call(), fd, 0)
+        await bench.top.flush(bench.call(), fd)
+        acknowledged = MUCH[:count]
+    for brick, limit in limits.items():
+        brick.size_limit = limit
+    if acknowledged:
+        found = await read(bench, fd, len(acknowledged), len(DIGITS))
+        told = f"the disk was full, but writev counted {len(acknowledged)} bytes, and no fop raised ENOSPC"
+        holds(found == acknowledged, f"{told}: they cannot be read")
 
 
 @contents(needs=Capability.PARTIAL_WRITES, brick=True)
