@@ -27,7 +27,7 @@ from tests.translators.storage.bricks import AS_ROOT, MODES
 from tests.translators.storage.ordinary_user import IN_MEMORY, USER, in_a_process_of_its_own, users_folder
 from tests.turns import by_turns
 from volgraph import testing
-from volgraph.graph import Call, ChildDown, ReplyFuture, Translator, fail
+from volgraph.graph import ROOT_GFID, Call, ChildDown, Loc, Removed, ReplyFuture, Translator, fail
 from volgraph.testing.directory.machine import Tally
 from volgraph.translators import Afr, Index, Locks, Memory, Posix, Trace, Unify
 
@@ -281,3 +281,26 @@ def test_a_directory_with_files_of_other_owners_for_long(backend: str, folder: P
     told = as_user(folder=folder, backend=backend, steps=STEPS_OF_A_SOAK, seed=None, **more)
 
     record_property("model steps", f"posix, ordinary user, files of others, {backend}: {told}")
+
+
+class Trash(Translator):
+    """Moves what is removed to one name in the root."""
+
+    async def unlink(self, call, loc, xflags=0):
+        moved = await self.child.rename(call, loc, Loc(parent=ROOT_GFID, name=b".trash"))
+        return Removed(moved.pre_old_parent, moved.post_old_parent)
+
+
+def test_what_differs_on_purpose_can_be_left_out() -> None:
+    def tried(*left_out: str) -> Tally:
+        steps = [("write_bytes", b"a", b"A"), ("link", b"a", b"b"), ("unlink", b"a"), ("listdir", b"")]
+        without = dict.fromkeys(left_out, "a trash can")
+        return testing.like_a_directory(lambda disk: Trash("trash", [disk]), replay=steps, without=without)
+
+    assert str(tried("/.trash", "nlink")).endswith("\nleft out: /.trash: a trash can\nleft out: nlink: a trash can")
+    assert "unlink" not in tried("/.trash", "unlink").steps
+    for too_little in ("/.trash", "nlink"):
+        with pytest.raises(AssertionError):
+            tried(too_little)
+    with pytest.raises(ValueError, match="the nearest is 'unlink'"):
+        tried("unlnk")

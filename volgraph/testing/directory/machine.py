@@ -5,8 +5,9 @@ from __future__ import annotations
 import errno
 import os
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from typing import Any
 
 import attrs
 
@@ -14,6 +15,7 @@ from volgraph.paths import components
 from volgraph.translators.storage.name_rules import RESERVED_IN_ROOT
 from volgraph.volume import Volume
 
+from .left_out import LeftOut
 from .plain import SEEKS, PlainDirectory
 from .rules import (
     OPTIONAL,
@@ -50,6 +52,8 @@ class Tally:
     done: Counter[str] = attrs.field(factory=Counter)
     refused: Counter[str] = attrs.field(factory=Counter)
     """Optional operations that the stack answered with EOPNOTSUPP."""
+    left_out: Mapping[str, str] = attrs.field(factory=dict)
+    """What the caller has left out, and why."""
 
     @property
     def total(self) -> int:
@@ -57,7 +61,8 @@ class Tally:
 
     def __str__(self) -> str:
         told = f"{self.total} steps of {len(self.steps)} kinds, {self.done.total()} without an error"
-        return told + (f"; not built: {', '.join(sorted(self.refused))}" if self.refused else "")
+        told += f"; not built: {', '.join(sorted(self.refused))}" if self.refused else ""
+        return "\n".join([told, *(f"left out: {what}: {why}" for what, why in self.left_out.items())])
 
 
 @attrs.define(eq=False)
@@ -67,6 +72,7 @@ class Machine:
     plain: PlainDirectory
     stack: StackedDirectory
     tally: Tally
+    left_out: LeftOut
     history: list[Step] = attrs.field(factory=list)
     possible: list[str] = attrs.field(factory=list)
     owner_counts: bool = True
@@ -125,7 +131,7 @@ class Machine:
     # --- one step ----------------------------------------------------------------------------------------------------
 
     async def make(self, step: Step) -> None:
-        if self._leads_out(step):
+        if step[0] in self.left_out.reasons or self._leads_out(step):
             return
         self.history.append(step)
         stack = await self._on_stack(step)
@@ -155,7 +161,7 @@ class Machine:
 
     async def _on_stack(self, step: Step) -> Outcome:
         try:
-            return Outcome(await getattr(self.stack, step[0])(*step[1:]))
+            return self._outcome(step, await getattr(self.stack, step[0])(*step[1:]))
         except OSError as error:
             return Outcome(code=error.errno or -1)
         except Exception as error:
@@ -163,9 +169,17 @@ class Machine:
 
     def _on_plain(self, step: Step) -> Outcome:
         try:
-            return Outcome(getattr(self.plain, step[0])(*step[1:]))
+            return self._outcome(step, getattr(self.plain, step[0])(*step[1:]))
         except OSError as error:
             return Outcome(code=error.errno or -1)
+
+    def _outcome(self, step: Step, value: Any) -> Outcome:
+        """An answer, but for what is left out."""
+        if not self.left_out.reasons:
+            return Outcome(value)
+        if step[0] in ("listdir", "scandir") and os.path.realpath(self.plain.at(step[1])) == self._real_root:
+            value = self.left_out.of_the_root(value)
+        return Outcome(self.left_out.compared(value))
 
     def _leads_out(self, step: Step) -> bool:
         """Must this step be skipped? It must if a path leaves the directory (a volume ends at its root), enters a

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 
 import anyio
@@ -25,6 +25,7 @@ from volgraph.opening import open as open_volume
 from volgraph.translators.storage.memory import Memory
 
 from ..made import made_by
+from .left_out import LeftOut
 from .machine import Machine, Tally
 from .plain import PlainDirectory
 from .rules import Differs, shown
@@ -47,16 +48,21 @@ def like_a_directory(
     directory: Callable[[], str | os.PathLike[str]] | None = None,
     folder: str | os.PathLike[str] | None = None,
     replay: Iterable[Step] | None = None,
+    without: Mapping[str, str] | None = None,
 ) -> Tally:
     """Make about `steps` random steps on `factory(brick())` and on a directory. Both are new after about sixty steps.
 
     `brick` returns an empty brick each time, and `directory` an empty directory; or both with equal contents. Without
     `directory` one is made in `folder`. With `seed` None, Hypothesis's profile chooses. `replay` makes only these
     steps. AssertionError tells the first difference and the steps that lead to it.
+
+    `without` leaves something out, and says why: a kind of step, such as `unlink`; `nlink`, the number of an object's
+    names; or `/name`, which the translator keeps in the root.
     """
     __tracebackhide__ = True
+    left_out = LeftOut({} if without is None else without)
     place = directory or (lambda: tempfile.mkdtemp(prefix="like-", dir=folder))
-    runner = _Runner(lambda: made_by(factory, brick()), backend, place)
+    runner = _Runner(lambda: made_by(factory, brick()), backend, place, left_out, Tally(left_out=left_out.reasons))
     if replay is not None:
         _, differs = runner.run(_these(list(replay)))
         if differs is not None:
@@ -90,9 +96,10 @@ def like_a_directory(
 def _told(runner: _Runner, history: list[Step], differs: Differs) -> AssertionError:
     shortest, difference = _shortest(runner, history, differs)
     lines = "".join(f"    {shown(step)},\n" for step in shortest)
+    without = f"without={dict(runner.left_out.reasons)}, " if runner.left_out.reasons else ""
     return AssertionError(
         f"{difference}\n\nTo do it again, with the same factory and brick:\n\n"
-        f"testing.like_a_directory(factory, brick=brick, replay=[\n{lines}])"
+        f"testing.like_a_directory(factory, brick=brick, {without}replay=[\n{lines}])"
     )
 
 
@@ -128,7 +135,8 @@ class _Runner:
     make: Callable[[], Translator]
     backend: str
     directory: Callable[[], str | os.PathLike[str]]
-    tally: Tally = attrs.field(factory=Tally)
+    left_out: LeftOut
+    tally: Tally
 
     def run(self, source: Callable[[Machine], Iterator[Step]]) -> tuple[list[Step], Differs | None]:
         """The steps that were made, and the difference that ended them, if any."""
@@ -139,7 +147,7 @@ class _Runner:
         plain = PlainDirectory(root)
         differs: Differs | None = None
         async with open_volume(self.make()) as volume:
-            machine = Machine(plain, StackedDirectory(volume), self.tally)
+            machine = Machine(plain, StackedDirectory(volume), self.tally, self.left_out)
             try:
                 with anyio.fail_after(SECONDS_MAX):
                     await machine.get_ready()
