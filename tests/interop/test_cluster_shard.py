@@ -43,6 +43,14 @@ def markers(volume: Volume) -> list[str]:
     return [path.name for brick in volume.bricks for path in brick.glob(".shard/.remove_me/*")]
 
 
+def test_a_mount_reads_a_short_file_of_a_volume_that_it_has_never_written(images: Volume) -> None:
+    assert not any((brick / ".shard").exists() for brick in images.bricks), "this test needs the volume new"
+    with mounted(images) as mount, volgraph.open_sync(images.url) as vol:
+        vol.write_bytes("/short", b"hello world")
+        assert (mount.path / "short").read_bytes() == b"hello world"
+        vol.unlink("/short")
+
+
 def test_each_reads_the_blocks_that_the_other_has_written(images: Volume) -> None:
     data = os.urandom(40 * MIB)
     with mounted(images) as mount, volgraph.open_sync(images.url) as vol:

@@ -36,7 +36,7 @@ from volgraph.testing import run
 from volgraph.translators import Afr, DelayGen, Distribute, Memory, Posix, Shard
 from volgraph.translators.features.shard.blocks import DIRECTORY, REMOVED
 from volgraph.translators.features.shard.removal import FIRST_SECONDS
-from volgraph.translators.features.shard.sizes import BLOCK_SIZE_KEY, SIZE_KEY, Size
+from volgraph.translators.features.shard.sizes import BLOCK_SIZE_KEY, SIZE_KEY, Size, xattrs_of
 from volgraph.translators.performance.pass_through import PassThrough
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -113,6 +113,37 @@ async def test_blocks_lie_where_glusterfs_looks_for_them() -> None:
         assert not await stored(brick)
         assert await said(brick, b"far") == (4 * megabyte, Size(20 * megabyte, 0), 0)
         assert (await volume.stat("/far")).st_size == 20 * megabyte
+
+
+CHANGES: dict[str, Callable[[Translator, Fd], Awaitable[object]]] = {
+    "write": lambda top, fd: top.writev(Call(), fd, b"x", 0),
+    "truncate": lambda top, fd: top.truncate(Call(), Loc(fd.gfid), 5),
+    "ftruncate": lambda top, fd: top.ftruncate(Call(), fd, 5),
+    "fallocate": lambda top, fd: top.fallocate(Call(), fd, 0, 0, 5),
+    "zerofill": lambda top, fd: top.zerofill(Call(), fd, 0, 5),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("on_one_brick", [False, True])
+async def test_the_directory_of_blocks_is_on_all_bricks_once_a_file_has_bytes(change: str, on_one_brick: bool) -> None:
+    """Without it a mount of GlusterFS reads zeros. The file is one that another client has made."""
+    stores = [MemoryStore(), MemoryStore()]
+
+    def spread() -> Distribute:
+        return Distribute("all", [Memory(name, store=store) for name, store in zip("ab", stores, strict=True)])
+
+    place, fd = Loc(parent=ROOT_GFID, name=b".shard"), Fd(Gfid(b"g" * 16), os.O_RDWR)
+    async with volgraph.open(spread()) as volume:
+        top = volume.graph.top
+        made = Call(xdata={"gfid-req": fd.gfid, **xattrs_of(BLOCK, Size())})
+        await top.mknod(made, Loc(parent=ROOT_GFID, name=b"f"), 0o100644, 0, 0)
+        if on_one_brick:
+            await top.children[0].mkdir(Call(xdata={"gfid-req": DIRECTORY}), place, 0o755, 0)
+    async with volgraph.open(shard(spread())) as volume:
+        await CHANGES[change](volume.graph.top, fd)
+        for brick in volume.graph.top.child.children:
+            assert (await brick.lookup(Call(), place)).iatt.gfid == DIRECTORY
 
 
 STACKS: dict[str, Callable[[Path], Translator]] = {

@@ -61,6 +61,8 @@ class Blocks:
     _gfids: dict[tuple[Gfid, int], Gfid] = attrs.field(factory=dict)
     _files: dict[Gfid, Gfid] = attrs.field(factory=dict)
     """By the gfid of a block, that of its file."""
+    has_directory: bool = False
+    """`/.shard` is known to exist."""
 
     def file_of(self, block: Gfid) -> Gfid | None:
         return self._files.get(block)
@@ -135,6 +137,21 @@ class Blocks:
         fd.gfid = xdata["gfid-req"]
         child.release(fd)
         return True
+
+    async def provide_directory(self, call: Call) -> None:
+        """Make `/.shard`, unless it exists. Without it a client of GlusterFS reads every file that is cut as zeros,
+        also one that has only its first block. The lookup lets a distribute make it on bricks that lack it."""
+        try:
+            await self.shard.child.lookup(by_itself(call), Loc(parent=ROOT_GFID, name=DIRECTORY_NAME))
+        except OSError as error:
+            if error.errno not in GONE:
+                raise
+            try:
+                await self._make_directories(call)
+            except PermissionError as refusal:
+                cure = "write one file as root while server.root-squash is off"
+                raise OSError(errno.EACCES, f"the bricks refuse to make /.shard: {cure}") from refusal
+        self.has_directory = True
 
     async def _make_directories(self, call: Call) -> None:
         """Another client may do the same at the same time."""

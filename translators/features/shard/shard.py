@@ -97,7 +97,8 @@ class Shard(Translator):
         end-volume
 
     The first block is the file itself, and the others stand in `/.shard`, which callers do not see. Each file keeps the
-    size of its blocks, whatever the option says later. A file that was made without this type is not cut.
+    size of its blocks, whatever the option says later. A file that was made without this type is not cut. `/.shard` is
+    made before the first change of a file, however short: without it GlusterFS's mounts read zeros.
 
     A write that makes a file longer locks the file, as truncate does. So several clients can append to one file. A
     write that fails may leave a part of its bytes.
@@ -471,7 +472,7 @@ class Shard(Translator):
 
     async def _used(self, call: Call, fd: Fd, flag: int) -> tuple[CutFile, int]:
         """What is known of the file, and the flags of the fd. The first block would tell what the fd may do, but not
-        every call reaches it. EBADF: the fd was not opened for this. EACCES."""
+        every call reaches it. Before a change, `/.shard` is made. EBADF: the fd was not opened for this. EACCES."""
         file = await self._file(call, fd)
         flags = fd.slots.get(self)
         if not file.block_size:
@@ -481,6 +482,8 @@ class Shard(Translator):
                 await self.child.access(call, Loc(fd.gfid), os.R_OK if flag == os.O_RDONLY else os.W_OK)
         elif flags & os.O_ACCMODE not in (flag, os.O_RDWR):
             raise fail(errno.EBADF, fd.gfid)
+        if flag == os.O_WRONLY and not self._blocks.has_directory:
+            await self._blocks.provide_directory(call)
         return file, flags or 0
 
     # --- reading -----------------------------------------------------------------------------------------------------
@@ -644,6 +647,8 @@ class Shard(Translator):
             return await self.child.truncate(call, loc, size)
         if call.uid:
             await self.child.access(call, loc, os.W_OK)
+        if not self._blocks.has_directory:
+            await self._blocks.provide_directory(call)
         return await self.tasks.start(self._resize(call, loc, file.block_size, size))
 
     async def ftruncate(self, call: Call, fd: Fd, size: int) -> Changed:
