@@ -17,7 +17,7 @@ from tests.interop.glusterd import Cluster, Volume, running_cluster
 from tests.interop.real_gluster import Gluster, Mount, wait_until
 from tests.interop.trees import fill_a_little, in_child, seen
 from volgraph.command import main
-from volgraph.graph import ROOT_GFID, Loc
+from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc
 from volgraph.translators import Distribute
 from volgraph.translators.cluster.distribute.layouts import LAYOUT_KEY
 from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY
@@ -255,3 +255,28 @@ def test_the_command_that_starts_a_dead_brick_is_told_and_helps(
     assert main(["heal", volume.url]) == 0
     assert main(["status", volume.url]) == 0
     assert capsys.readouterr().out.splitlines()[1].startswith("healthy")
+
+
+def test_an_open_file_shows_the_attributes_that_its_path_shows(three: Volume) -> None:
+    """A brick of GlusterFS hides its own from getxattr alone. `rsync -X` and `cp -a` ask the open file."""
+    planted = ("trusted.pgfid.a", "trusted.glusterfs.quota.dirty", *(f"trusted.glusterfs.a.{x}time" for x in "sx"))
+
+    async def check() -> None:
+        async with volgraph.open(three.url) as vol:
+            await vol.write_bytes("/labelled", b"text")
+            await vol.setxattr("/labelled", "trusted.colour", b"red")
+            stored = next(brick / "labelled" for brick in three.bricks if (brick / "labelled").exists())
+            for key in planted:
+                os.setxattr(stored, key, bytes(8))
+            top, fd = vol.graph.top, Fd(Gfid(os.getxattr(stored, "trusted.gfid")), os.O_RDONLY)
+            await top.open(Call(), Loc(fd.gfid), fd.flags, fd)
+            by_path = await top.getxattr(Call(), Loc(fd.gfid), None)
+            assert (await top.fgetxattr(Call(), fd, None)).values == by_path.values == {"trusted.colour": b"red"}
+            names = next(key for key in os.listxattr(stored) if key.startswith("trusted.gfid2path."))
+            for key in (names, "trusted.glusterfs.mdata", planted[-1]):
+                with pytest.raises(OSError, check=lambda error: error.errno == errno.ENODATA):
+                    await top.fgetxattr(Call(), fd, key)
+            top.release(fd)
+            await vol.unlink("/labelled")
+
+    anyio.run(check)

@@ -61,6 +61,7 @@ from .attach import (
     connect_to_brick,
     reason_of,
 )
+from .bricks_keys import is_unreadable, without_unlisted
 from .calls import Calls, Pending
 from .certificates import CA_LIST, OWN_CERT, PRIVATE_KEY, SHOWN_PASSWORD, UNUSED, is_local, missing_files, tls_context
 from .changed_names import one_name_a_call
@@ -630,6 +631,15 @@ class Client(Translator):
 
         ask(size, offset)
         return future
+
+    def fgetxattr(self, call: Call, fd: Fd, name: str | None) -> Awaitable[Xattrs]:
+        """Shows no more than getxattr, also of a brick of GlusterFS."""
+        if self._ready is not None and not self._ready.limits.known:
+            if not name:
+                return without_unlisted(self._wind(BY_FOP["fgetxattr"], call, fd, name))
+            if is_unreadable(name):
+                raise fail(errno.ENODATA, name)
+        return self._wind(BY_FOP["fgetxattr"], call, fd, name)
 
     def xattrop(self, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]:
         if self._ready is None or self._ready.limits.known or call.asked(MISSED_KEY) is None:
