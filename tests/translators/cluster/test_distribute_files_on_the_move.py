@@ -122,6 +122,23 @@ async def test_the_copy_gets_the_same_bytes_if_one_child_writes_only_a_part(shor
         assert [contents(bench, child, name) for child in (0, 1)] == [wanted, wanted]
 
 
+@pytest.mark.parametrize("told_by", ["open", "write"])
+async def test_appended_bytes_have_the_same_place_in_a_copy_that_is_not_complete(told_by: str) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name, os.O_RDWR | (os.O_APPEND if told_by == "open" else 0))
+        flags = os.O_APPEND if told_by == "write" else 0
+        await put(bench, 1, name, gfid, (0o1000, "c0", TEXT[:5]))
+        await put(bench, 0, name, gfid, (0o3644, "c1", TEXT))
+
+        await bench.top.writev(bench.call, held, b"!", 0, flags)
+        assert contents(bench, 0, name) == TEXT + b"!"
+        assert contents(bench, 1, name) == TEXT[:5].ljust(len(TEXT), b"\0") + b"!"
+        await move(bench, name, gfid, "7 gone")
+        await bench.top.writev(bench.call, held, b"?", 0, flags)
+        assert await bench.read(name) == TEXT + b"?"
+
+
 async def test_a_new_mode_does_not_end_the_copying() -> None:
     async with distributed() as bench:
         name, gfid = await a_file(bench)

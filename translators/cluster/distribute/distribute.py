@@ -52,7 +52,6 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.in_full import write_in_full
 from volgraph.graph.translator import PASSING_BY
 from volgraph.graph.ways import Way
 
@@ -66,7 +65,7 @@ from .finding import find, place_of
 from .listing import Listing
 from .name_hash import RSYNC_NAMES
 from .room import Room
-from .using import Wind, change_file, opened, place_of_fd, places_of_fd, reader, set_attributes, use_file
+from .using import change_file, opened, place_of_fd, places_of_fd, reader, set_attributes, use_file, write
 
 R = TypeVar("R")
 
@@ -288,13 +287,7 @@ class Distribute(Translator):
         return use_file(self.dht, call, target, wind, again=lambda _: wind)
 
     def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Awaitable[Written]:
-        def again(written: Written) -> Wind[Written]:
-            """Either child may write only a part. The copy must get the very bytes that the file got."""
-            return lambda child, call: write_in_full(child, call, fd, memoryview(data)[: written.count], offset, flags)
-
-        return use_file(
-            self.dht, call, fd, lambda child, call: child.writev(call, fd, data, offset, flags), again=again
-        )
+        return write(self.dht, call, fd, data, offset, flags)
 
     def truncate(self, call: Call, loc: Loc, size: int) -> Awaitable[Changed]:
         at = Loc(loc.gfid)

@@ -14,7 +14,8 @@ from typing import Any, TypeVar
 
 import attrs
 
-from volgraph.graph import Call, Changed, Fd, Gfid, Iatt, Loc, NewAttributes, State, Translator, fail
+from volgraph.graph import Buffer, Call, Changed, Fd, Gfid, Iatt, Loc, NewAttributes, State, Translator, Written, fail
+from volgraph.graph.in_full import write_in_full
 from volgraph.graph.lazy_attrs import define
 
 from .children import Children, by_system
@@ -28,7 +29,8 @@ Wind = Callable[[Translator, Call], Awaitable[R]]
 ATTEMPTS_MAX = 8
 """How often a call follows a file that moves on, before it fails with EBUSY."""
 
-FOR_REOPENING = ~(os.O_CREAT | os.O_EXCL | os.O_TRUNC)
+FOR_REOPENING = ~(os.O_CREAT | os.O_EXCL | os.O_TRUNC | os.O_APPEND)
+"""O_APPEND is told with each write instead: on a copy that is being made, appended bytes have a fixed place."""
 
 MAY_HAVE_MOVED = frozenset((errno.ENOENT, errno.ESTALE, errno.EACCES))
 """How a child refuses a file that has left it. EACCES: an ordinary user may not open a link file."""
@@ -91,6 +93,22 @@ async def use_file(
             await _repeat(children, call, target, found.copied_to, again(reply))
         return _without_copied_mode(reply)
     raise fail(errno.EBUSY, f"{children.name}: the file is being moved again and again; try again")
+
+
+def write(children: Children, call: Call, fd: Fd, data: Buffer, offset: int, flags: int) -> Awaitable[Written]:
+    """A copy that is being made gets the very bytes that the file got, at the same place. Either child may write only a
+    part, and the copy has another length than the file, so it must not append."""
+    state = _state_of(children, fd)
+    flags |= (fd.flags if state is None else state.flags) & os.O_APPEND
+
+    def again(written: Written) -> Wind[Written]:
+        there, start = fd, offset
+        if flags & os.O_APPEND and written.post is not None:
+            there, start = Fd(fd.gfid, os.O_WRONLY) if state is None else fd, written.post.size - written.count
+        part = memoryview(data)[: written.count]
+        return lambda child, call: write_in_full(child, call, there, part, start, flags & ~os.O_APPEND)
+
+    return use_file(children, call, fd, lambda child, call: child.writev(call, fd, data, offset, flags), again=again)
 
 
 async def change_file(children: Children, call: Call, target: Loc | Fd, wind: Wind[R]) -> R:
