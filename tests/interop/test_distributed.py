@@ -280,3 +280,35 @@ def test_an_open_file_shows_the_attributes_that_its_path_shows(three: Volume) ->
             await vol.unlink("/labelled")
 
     anyio.run(check)
+
+
+@pytest.mark.parametrize("name", ["three", "pairs"])
+def test_a_write_appends_if_its_flags_say_so(name: str, request: pytest.FixtureRequest) -> None:
+    """So a mount of volgraph appends. Its offset is where the kernel last saw the end."""
+    volume: Volume = request.getfixturevalue(name)
+
+    async def check() -> None:
+        async with volgraph.open(volume.url) as vol:
+            await vol.mkdir("/logs")
+            await vol.chmod("/logs", 0o777)
+            top, gfid = vol.graph.top, Gfid(os.urandom(16))
+            logs = (await top.lookup(Call(), Loc(parent=ROOT_GFID, name=b"logs"))).iatt.gfid
+            fd, user = Fd(gfid, os.O_RDWR), Call(uid=1000, gid=1000)
+            await top.create(user.with_xdata({"gfid-req": gfid}), Loc(parent=logs, name=b"log"), fd.flags, 0o444, 0, fd)
+            await top.writev(user, fd, b"a", 0)
+            await top.writev(user, fd, b"b", 0, os.O_APPEND)
+            await top.writev(Call(), Fd(gfid, os.O_RDWR), b"c", 0, os.O_APPEND)
+            await top.writev(user, fd, b"A", 0)
+            late = Fd(gfid, os.O_RDWR)
+            await top.open(Call(), Loc(gfid), late.flags, late)
+            await vol.unlink("/logs/log")
+            await top.writev(user, fd, b"d", 0, os.O_APPEND)
+            await top.writev(Call(), late, b"e", 4, os.O_APPEND)
+            assert bytes((await top.readv(user, fd, 99, 0)).data) == b"Abcde"
+            top.release(fd)
+            top.release(late)
+            await vol.rmdir("/logs")
+            removed = [brick / ".glusterfs/unlink" / gfid.text for brick in volume.bricks]
+            await anyio.to_thread.run_sync(wait_until, lambda: not any(map(Path.exists, removed)), "every fd is closed")
+
+    anyio.run(check)

@@ -22,6 +22,7 @@ the server: calls the fops that its clients send
 
 where GlusterFS or a stack of mirrors needs a translation
     glusterfs_healers    fops to which healers of GlusterFS give a meaning of their own
+    appending            its bricks append only through an fd that was opened for it
     bricks_keys          the xattrs of its bricks, which they show for an open file alone
     changed_names        which names of a directory a copy has missed
     nested_mirrors       a served mirror that is one copy of a client's own mirror

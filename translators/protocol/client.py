@@ -15,6 +15,7 @@ import attrs
 from volgraph.graph import (
     EVERYTHING,
     NOW_NS,
+    Buffer,
     Call,
     Capability,
     ChangesWanted,
@@ -39,10 +40,12 @@ from volgraph.graph import (
     State,
     Translator,
     Volfile,
+    Written,
     XattropKind,
     Xattrs,
     fail,
     option,
+    started,
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.chains import Step
@@ -50,6 +53,7 @@ from volgraph.graph.missed import MISSED_KEY
 from volgraph.graph.translator import IN_SPEC
 from volgraph.graph.ways import Way, look_along
 
+from .appending import append, needs_second_fd
 from .attach import (
     DENIED,
     NOT_RUNNING,
@@ -598,6 +602,14 @@ class Client(Translator):
         slot = self._fds.drop(fd)
         if slot is not None and self._attached is not None:
             release(self._attached, slot)
+        if slot is not None and slot.appending is not None:
+            self.release(slot.appending)
+
+    def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Awaitable[Written]:
+        to_glusterfs = flags & os.O_APPEND and self._ready is not None and not self._ready.limits.known
+        if to_glusterfs and needs_second_fd(fd.slots.get(self)):
+            return started(append(self, call, fd, data, offset, flags), self.tasks)
+        return self._wind(BY_FOP["writev"], call, fd, data, offset, flags)
 
     def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
         return self._listing(BY_FOP["readdir"], call, fd, size, offset)

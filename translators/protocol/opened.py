@@ -39,6 +39,8 @@ class OpenFd:
     lost: bool = False
     """The fd could not be opened again, or a lock that was taken through it was lost with a connection."""
     released: bool = False
+    appending: Fd | None = None
+    """The same file, opened with O_APPEND for writes that append although this fd does not (see `appending.py`)."""
 
 
 class OpenFds:
