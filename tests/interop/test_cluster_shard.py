@@ -2,8 +2,10 @@
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from typing import Any
 
 import pytest
 
@@ -119,6 +121,22 @@ def test_two_appenders_lose_no_line(images: Volume) -> None:
             for number in range(20):
                 (first, second)[number % 2].write(b"%099d\n" % number)
         assert one.read_bytes("/log")[BLOCK - 1000 :] == b"".join(b"%099d\n" % number for number in range(20))
+
+
+def test_a_mount_and_volgraph_append_at_once_within_the_first_block(images: Volume) -> None:
+    lines = [b"%09d\n" % number for number in range(80)]
+    with mounted(images) as mount, volgraph.open_sync(images.url) as vol, ThreadPoolExecutor(1) as beside:
+        vol.write_bytes("/shared", b"")
+
+        def append(opened: Callable[[], Any], lines: list[bytes]) -> None:
+            for line in lines:
+                with opened() as file:
+                    file.write(line)
+
+        theirs = beside.submit(append, lambda: open(mount.path / "shared", "ab"), lines[::2])  # noqa: SIM115
+        append(lambda: vol.open("/shared", "a"), lines[1::2])
+        theirs.result()
+        assert sorted(vol.read_bytes("/shared").splitlines(True)) == lines
 
 
 def test_the_blocks_go_when_nobody_has_the_file_open(images: Volume) -> None:

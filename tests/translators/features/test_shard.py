@@ -255,6 +255,55 @@ async def test_two_clients_append_at_once_and_no_line_is_lost() -> None:
             client.release(fd)
 
 
+@pytest.mark.parametrize("counted_after", [0, 1, None], ids=["at once", "late", "never"])
+@pytest.mark.parametrize("moment", ["before", "meanwhile"])
+def test_an_append_loses_no_line_of_a_client_that_takes_no_lock(moment: str, counted_after: int | None) -> None:
+    """A client of GlusterFS lets the brick append to the first block, and then adds to the size."""
+
+    async def main() -> None:
+        brick, waiting = Memory("brick"), [b"theirs\n"]
+
+        async def count(fd: Fd, line: bytes, seconds: int) -> None:
+            await anyio.sleep(seconds)
+            await brick.fxattrop(Call(), fd, XattropKind.ADD_ARRAY64, {SIZE_KEY: Size(len(line)).packed()})
+
+        async def theirs(fd: Fd) -> None:
+            line = waiting.pop()
+            await brick.writev(Call(), fd, line, 0, os.O_APPEND)
+            if counted_after is not None:
+                group.start_soon(count, Fd(fd.gfid, os.O_RDWR), line, counted_after)
+
+        class Overtaken(Translator):
+            async def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Written:
+                if waiting and bytes(data) == b"ours\n":
+                    await theirs(fd)
+                return await self.child.writev(call, fd, data, offset, flags)
+
+        async with volgraph.open(shard(Overtaken("overtaken", [brick]))) as volume:
+            await volume.write_bytes("/log", b"first\n")
+            async with anyio.create_task_group() as group, await volume.open("/log", "a") as log:
+                if moment == "before":
+                    found = await brick.lookup(Call(), Loc(parent=ROOT_GFID, name=b"log"))
+                    await theirs(Fd(found.iatt.gfid, os.O_RDWR))
+                await log.write(b"ours\n")
+                assert await volume.read_bytes("/log") == b"first\ntheirs\nours\n"
+            assert await volume.read_bytes("/log") == b"first\ntheirs\nours\n"
+
+    run(main, seed=1)
+
+
+async def test_an_append_goes_behind_a_hole_that_the_first_block_does_not_have() -> None:
+    """A client of GlusterFS that makes a file longer changes only its size."""
+    brick = Memory("brick")
+    async with volgraph.open(shard(brick)) as volume:
+        await volume.write_bytes("/f", b"a")
+        gfid = (await brick.lookup(Call(), Loc(parent=ROOT_GFID, name=b"f"))).iatt.gfid
+        await brick.xattrop(Call(), Loc(gfid), XattropKind.ADD_ARRAY64, {SIZE_KEY: Size(3).packed()})
+        async with await volume.open("/f", "a") as file:
+            await file.write(b"z")
+        assert await volume.read_bytes("/f") == b"a\0\0\0z"
+
+
 @pytest.mark.parametrize("seed", range(5))
 async def test_pieces_that_two_clients_write_at_once_are_all_there(seed: int) -> None:
     """Each byte is written once, in any order, into blocks that both may have to make."""

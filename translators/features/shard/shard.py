@@ -84,6 +84,8 @@ KEEP_SIZE = 1
 LOCK_DOMAIN = "features/shard"
 UNIT = 512
 """The unit in which the space of a file is told."""
+UNCOUNTED_SECONDS = 3.0
+"""So long an append waits for another writer to add its bytes to the size."""
 
 
 @attrs.define(eq=False)
@@ -100,8 +102,10 @@ class Shard(Translator):
     size of its blocks, whatever the option says later. A file that was made without this type is not cut. `/.shard` is
     made before the first change of a file, however short: without it GlusterFS's mounts read zeros.
 
-    A write that makes a file longer locks the file, as truncate does. So several clients can append to one file. A
-    write that fails may leave a part of its bytes.
+    A write that makes a file longer locks the file, as truncate does. So several clients can append to one file.
+    GlusterFS's mounts take no such lock: [beside them](../gluster.md#appending-to-a-sharded-file) that holds only in
+    the first block. A write or a truncate that fails may leave bytes behind the end. In the first block the next append
+    waits 3 seconds for their writer, and then makes them a part of the file.
 
     The blocks of a removed file go when no program has it open any more; if a client dies before, another one removes
     them. To reserve space behind the end of a file (`fallocate` with the size kept) is EOPNOTSUPP where that needs
@@ -609,7 +613,12 @@ class Shard(Translator):
 
     async def _extend(self, call: Call, fd: Fd, block_size: int, data: Buffer, offset: int, flags: int) -> Written:
         async with self._locked(call, fd):
-            before = await self._size(call, fd)
+            file, short_append = self._files[fd.gfid], flags & os.O_APPEND and len(data) <= MESSAGE_BYTES
+            before = Size() if short_append and file.length < block_size else await self._size(call, fd)
+            if short_append and before.length < block_size:
+                before, first_length = await self._ends(call, fd, block_size)
+                if before.length <= first_length <= block_size - len(data):
+                    return await self._append_to_first(call, fd, block_size, before, data, flags)
             if flags & os.O_APPEND:
                 offset = before.length
                 check_offset(offset + len(data))
@@ -619,6 +628,46 @@ class Shard(Translator):
         changed = await self._resized(call, fd, before, after)
         xdata = {APPEND_KEY: 1} if offset == before.length and call.asked(APPEND_KEY) is not None else None
         return Written(len(data), changed.pre, changed.post, xdata)
+
+    async def _ends(self, call: Call, fd: Fd, block_size: int) -> tuple[Size, int]:
+        """The size of a locked file, and the length of its first block.
+
+        The block is longer than the file while a client of GlusterFS appends: it takes no lock, and adds to the size
+        afterwards. If that does not happen, the writer has died. Then its bytes are counted here, or they would hide as
+        many of those that follow.
+        """
+        found: list[Any] = await self._blocks.side_by_side((self._size(call, fd), self._iatt(call, fd)))
+        size, waited_for = found[0], min(found[1].size, block_size)
+        if waited_for == min(size.length, block_size):
+            return size, waited_for
+        clock = self.seams.clock
+        deadline, pause = clock.monotonic() + UNCOUNTED_SECONDS, 0.001
+        while True:
+            size = await self._size(call, fd)
+            first_length = (await self._iatt(call, fd)).size  # after the size, so it has all bytes that are counted
+            waited_for = min(waited_for, first_length)  # the file may have been cut
+            if waited_for <= size.length:
+                return size, first_length
+            if clock.monotonic() >= deadline:
+                return await self._grow(call, fd, size, Size(waited_for - size.length)), first_length
+            await clock.sleep(pause)
+            pause = min(2 * pause, 0.1)
+
+    async def _append_to_first(
+        self, call: Call, fd: Fd, block_size: int, before: Size, data: Buffer, flags: int
+    ) -> Written:
+        """As a client of GlusterFS does it: the brick puts the bytes at the end of the first block, and their number is
+        added to the size. Both are right in any order with the appends of such a client."""
+        writing = attrs.evolve(call, xdata=None, attributes=True)  # they tell the space
+        written = await self.child.writev(writing, fd, data, before.length, flags)
+        after = await self._grow(call, fd, before, Size(written.count, space_taken(written)))
+        if written.post is not None and written.post.size > after.length:  # another append came first: ours must show
+            after, _ = await self._ends(call, fd, block_size)
+        self._files[fd.gfid].changed_ns = 0
+        xdata = None if call.asked(APPEND_KEY) is None else {APPEND_KEY: 1}
+        if not call.attributes or written.pre is None or written.post is None:
+            return Written(written.count, xdata=xdata)
+        return Written(written.count, self._seen(written.pre, before), self._seen(written.post, after), xdata)
 
     async def _write(self, call: Call, fd: Fd, block_size: int, data: Buffer, offset: int, flags: int) -> int:
         """Returns by how much the file takes more space."""
@@ -858,7 +907,7 @@ def without_tasks(flags: int) -> int:
     return flags & ~(os.O_TRUNC | os.O_APPEND)
 
 
-def space_taken(reply: Changed) -> int:
+def space_taken(reply: Changed | Written) -> int:
     """By how much a block takes more space after a change."""
     return reply.post.blocks - reply.pre.blocks if reply.pre and reply.post else 0
 
