@@ -134,6 +134,24 @@ async def test_a_mirror_ends_with_whole_copies(short: str) -> None:
         assert held(top) == [TEXT, TEXT]
 
 
+class Tiny(Translator):
+    async def writev(self, call, fd, data, offset, flags=0):
+        return await self.child.writev(call, fd, data[:16], offset, flags)
+
+
+async def test_a_heal_rewrites_a_copy_and_keeps_its_version_in_very_many_writes() -> None:
+    a, b = Plain("a", [Memory("disk-a")]), Tiny("b", [Memory("disk-b")])
+    async with volgraph.open(top := Afr("mirror", [a, b])) as vol:
+        await vol.write_bytes("/f", b"")
+        fd = Fd(a.child.store.image()["/f"].gfid)
+        await a.child.writev(Call(), fd, TEXT, 0)
+        await b.child.writev(Call(), fd, TEXT[::-1], 0)
+        assert (await vol.heal(verify=True)).split_brain
+        assert (await vol.heal(resolve="source=a")).clean
+        assert held(top) == [TEXT, TEXT]
+        assert {await vol.read_bytes(f"/{name}") for name in await vol.listdir("/")} == {TEXT, TEXT[::-1]}
+
+
 @pytest.mark.parametrize(("below", "error"), [(Filling, "ENOSPC"), (Stuck, "EIO")])
 async def test_a_mount_refuses_pages_from_the_cache_of_which_a_part_is_written(below, error: str) -> None:
     async with fake_kernel(below("below", [Memory("disk")])) as mount:

@@ -387,3 +387,12 @@ async def test_a_cancelled_write_keeps_its_place_until_it_is_done(later: str) ->
         assert await bench.read("f") == wanted[later]
         assert bench.images_equal()
         assert bench.marks() == [{}, {}]
+
+
+async def test_the_copies_are_told_where_appended_bytes_go_and_do_not_append_themselves() -> None:
+    async with mirror() as bench:
+        await bench.write("f", b"text")
+        fd, writes = await bench.open("f"), []
+        bench.switches[0].refuse = lambda name, args: writes.append(args[3:]) if name == "writev" else None
+        await bench.top.writev(bench.call, fd, b"!", 0, os.O_APPEND)
+        assert writes == [(4, 0)]

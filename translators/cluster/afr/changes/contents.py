@@ -142,6 +142,7 @@ class ContentChanges:
         except BaseException:
             self._transactions.leave(transaction, WHOLE)
             raise
+        flags &= ~os.O_APPEND  # else a copy that is behind would put them at its own end
         change = self._new_change(transaction, call, Translator.writev, (fd, data, end, flags), stable, end)
         if not self._transactions.try_at_once(transaction, WHOLE, change):
             await self._transactions.finish(transaction, WHOLE, change)

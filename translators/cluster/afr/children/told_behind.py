@@ -85,7 +85,8 @@ def _noted(disk: Identity, newer: Collection[str]) -> tuple[Path, int]:
     file = os.open(begun, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(file, fcntl.LOCK_EX)
-        os.write(file, "\n".join(newer).encode("utf-8", "surrogateescape"))
+        with open(file, "wb", closefd=False) as writing:
+            writing.write("\n".join(newer).encode("utf-8", "surrogateescape"))
         begun.rename(note)
     except OSError:
         os.close(file)

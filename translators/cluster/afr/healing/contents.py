@@ -410,15 +410,18 @@ class Rewriting:
     async def _write(self, children: Collection[int], data: Buffer, offset: int) -> None:
         """Write all of the data. After a short write the rest is sent once more: a disk that is full takes a part
         first, and tells the error with the rest."""
-        outcomes = await self._on_each(children, Translator.writev, self.healing.call, self.fd, data, offset)
-        for child, outcome in outcomes.items():
-            if outcome.value is None or wrote_all(outcome, len(data)):
-                continue
-            count = outcome.value.count
-            if 0 < count < len(data):
-                await self._write([child], memoryview(data)[count:], offset + count)
-            else:
-                self._leave(child, fail(errno.EIO, f"{count} of {len(data)} bytes written"))
+        writes = [(children, 0)]
+        while writes:
+            children, done = writes.pop()
+            rest = memoryview(data)[done:] if done else data
+            outcomes = await self._on_each(children, Translator.writev, self.healing.call, self.fd, rest, offset + done)
+            for child, outcome in outcomes.items():
+                if outcome.value is None or wrote_all(outcome, len(rest)):
+                    continue
+                if 0 < outcome.value.count < len(rest):
+                    writes.append(([child], done + outcome.value.count))
+                else:
+                    self._leave(child, fail(errno.EIO, f"{outcome.value.count} of {len(rest)} bytes written"))
 
     async def _restore_attributes(self, child: int) -> None:
         """Give a copy back what writing has removed: capabilities, set-user-id and set-group-id. It gets only those

@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 import anyio.lowlevel
 
 from volgraph.graph import Call, Fd, Gfid, Iatt, Loc, NewAttributes, Translator, fail
+from volgraph.graph.in_full import write_in_full
 from volgraph.graph.missed import LACKED, Missed, copy_tag
 from volgraph.translators.cluster.file_names import with_tag
 from volgraph.translators.cluster.kept_from_above import KEPT_FROM_ABOVE
@@ -124,9 +125,7 @@ async def _copy(node: Translator, call: Call, old: Gfid, new: Gfid, size: int) -
         if not len(data):
             raise fail(errno.EIO, f"{node.name} ends at {offset}, not at {size} bytes")
         if any(data):  # a hole stays one
-            written = await node.writev(call, target, data, offset)
-            if written.count < len(data):
-                raise fail(errno.ENOSPC, node.name)
+            await write_in_full(node, call, target, data, offset)
         offset += len(data)
 
 
