@@ -108,6 +108,21 @@ PLANS: dict[str, Plan] = {
         [Fault(61.045, Go.KILL, "c", keep="synced")],
         1166,
     ),
+    "both disks of a pair lose their power in turn, and the first one a rename of which nothing is on record": (
+        PAIRS,
+        [
+            [
+                Step(0.0, Do.CREATE, b"x"),
+                Step(2.032, Do.WRITE, b"x", 2),
+                Step(7.885, Do.RENAME, b"x", target=b"y"),
+                Step(5.07, Do.CREATE, b"z"),
+                Step(31.312, Do.RENAME, b"z", target=b"y"),
+                Step(3.224, Do.CREATE, b"z"),
+            ]
+        ],
+        [Fault(47.264, Go.KILL, "d", keep="torn"), Fault(75.165, Go.KILL, "c", keep="prefix")],
+        1199,
+    ),
 }
 
 

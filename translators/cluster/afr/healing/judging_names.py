@@ -67,7 +67,7 @@ class Judge:
     - Older versions, and clients of GlusterFS, write no more.
     - A copy that is being filled may be an old state of itself. The record names only what it missed since it was put
       in.
-    - A `silent` copy may have lost any change."""
+    - A `silent` copy may have lost any change. So may one that is blamed, and has lost its power like all others."""
     silent: frozenset[int] = attrs.field(init=False)
     """The copies that lost their power, and say nothing about the names here (see `Suspects.silent`)."""
     _stood: dict[tuple[int, Gfid], Stood] = attrs.field(init=False)
@@ -76,7 +76,8 @@ class Judge:
     def __attrs_post_init__(self) -> None:
         named = {child for parts in self.missed.values() for child in parts}
         self.silent = self.healing.afr.suspects.silent(self.healing.copies) - self.sources
-        self.named = frozenset(named - self.healing.afr.copies.unfilled - self.silent)
+        lost_power = self.silent | self.healing.afr.suspects.children - self.sources
+        self.named = frozenset(named - self.healing.afr.copies.unfilled - lost_power)
         self._stood = {}
         for child, stood in (part for parts in self.missed.values() for part in parts.items()):
             for each in stood.each:
