@@ -10,6 +10,7 @@ To be read in this order:
     class_mistakes              what a type must not declare
     misspelt_fops               a method that was meant as a fop
     missing_replies             a fop whose author forgot a `return`, an `await` or an `async`
+    origins                     which classes are plugins, and the text that they were made from
     built_in, registry          the class of each type name
     link, checks, graph         from a spec to nodes that are started and stopped together
     branch                      a part of a graph that can be taken out while the rest goes on

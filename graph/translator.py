@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from enum import Enum
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, Protocol, Self
 
 import attrs
 
@@ -16,6 +16,7 @@ from .class_mistakes import refuse_hidden_names, refuse_undecorated
 from .fops import FOPS, Fops
 from .lazy_attrs import define
 from .misspelt_fops import warn_of_misspelt_fops
+from .origins import remember_source
 from .replies import LookedUp
 from .seams import Seams
 from .tasks import Tasks
@@ -143,8 +144,15 @@ class Translator(Fops):
     def _class_name(self) -> str:
         return self.declared_type or type(self).__name__
 
+    def __new__(cls, /, *args: Any, **kwargs: Any) -> Self:
+        """Keep the arguments. Programs share a volume only if they have made its nodes alike."""
+        node = super().__new__(cls)
+        object.__setattr__(node, "_made_with", (args, kwargs))
+        return node
+
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
+        remember_source(cls)
         if isinstance(named := vars(cls).get("type_name"), str):
             cls.declared_type = named
         # A class with a `lookup` of its own wants to see each lookup. It inherits nothing that passes it by. The same

@@ -11,6 +11,7 @@ import errno
 import logging
 import os
 import threading
+from collections.abc import Mapping
 from typing import Any, TypeAlias
 from weakref import WeakSet
 
@@ -22,6 +23,7 @@ from volgraph.graph.futures import running_loop
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.render import options_set
 
+from .attaching.plugin_settings import Setting, settings_of, warn_of_uncompared
 from .errors import CLOSED
 from .loop_thread import LoopThread
 from .opening import Source, started
@@ -30,8 +32,8 @@ from .volume_files import VolumeFiles
 
 log = logging.getLogger("volgraph")
 
-Use: TypeAlias = list[tuple[type[Translator], str, dict[str, Any], list[str]]]
-"""Every node of a graph, children first: its class, name, options and children."""
+Use: TypeAlias = list[tuple[type[Translator], str, dict[str, Any], Mapping[str, Setting], list[str]]]
+"""Every node of a graph, children first: its class, name, options, settings and children."""
 
 _keepers: list[Keeper] = []
 _lock = threading.Lock()
@@ -73,6 +75,8 @@ class Keeper:
             for keeper in _keepers:
                 here = keeper.loop is loop if thread is None else keeper.thread is not None
                 if here and (keeper.graph is graph or (disks is not None and keeper.disks == disks)):
+                    if keeper.graph is not graph:
+                        warn_of_uncompared(graph.nodes)
                     return keeper
             _keepers.append(cls(graph, wait, loop, thread, disks))
             return _keepers[-1]
@@ -180,7 +184,10 @@ def disks_of(graph: Graph) -> Use | None:
 
     if not graph.find(Posix):
         return None
-    return [(type(node), node.name, options_set(node), [child.name for child in node.children]) for node in graph.nodes]
+    return [
+        (type(node), node.name, options_set(node), settings_of(node), [child.name for child in node.children])
+        for node in graph.nodes
+    ]
 
 
 def _running_loop() -> object:

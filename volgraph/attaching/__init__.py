@@ -4,7 +4,7 @@ The first program that opens it owns its disks, and opens a door: a unix socket 
 the disks taken, goes through the door, and is a client of the owner's volume, with the rights of its own user.
 
     taking        at the start: own the disks, or attach to the program that has them
-    description   is it the same volume?
+    description   is it the same volume? `plugin_code` and `plugin_settings` tell that of classes from outside volgraph
     door          the owner's side: clients, and questions about the volume
     attached      the client's side, a node in the place of the whole graph
     outliving     calls that wait for the next owner

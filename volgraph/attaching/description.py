@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
-import inspect
 import os
 from collections.abc import Mapping, Sequence
 from typing import Any, TypeAlias
@@ -13,6 +11,8 @@ from volgraph.graph.render import options_set
 
 from .asking import read
 from .door import waits_for_server
+from .plugin_code import code_of
+from .plugin_settings import FOLDER_KEY, plugin_options, settings_of
 
 Description: TypeAlias = Sequence[Mapping[str, Any]]
 """Every node, children first, as JSON values."""
@@ -35,28 +35,18 @@ def described(top: Translator) -> Description:
 
 
 def _node(node: Translator) -> Mapping[str, Any]:
-    options = {key: value for key, value in options_set(node).items() if key not in NOT_COMPARED}
-    directory = options.pop("directory", None)
+    left_out = NOT_COMPARED | {each.key for each in plugin_options(type(node))}
+    options = {key: value for key, value in options_set(node).items() if key not in left_out}
+    directory = options.pop(FOLDER_KEY, None)
     return {
         "name": node.name,
         "type": f"{type(node).__module__}.{type(node).__qualname__}",
-        "code": _code(type(node)),
+        "code": code_of(type(node)),
         "options": options,
+        "settings": {name: setting.digest for name, setting in settings_of(node).items()},
         "folder": None if directory is None else _folder(str(directory)),
         "below": [child.name for child in node.below],
     }
-
-
-def _code(cls: type[Translator]) -> str:
-    """A hash of the source of a user's own class: it may have changed since the owner has started. The classes of
-    volgraph have none."""
-    if cls.__module__.startswith("volgraph."):
-        return ""
-    try:
-        source = inspect.getsource(cls)
-    except (OSError, TypeError):  # typed at a prompt: no other process can tell whether it is the same
-        source = f"process {os.getpid()}"
-    return hashlib.sha256(source.encode(errors="replace")).hexdigest()
 
 
 def _folder(directory: str) -> Sequence[Any]:
@@ -103,6 +93,10 @@ def _difference(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str:
         here, there = (options.get(key, "its default") for options in (ours["options"], theirs["options"]))
         if here != there:
             return f"has {key} {there} there, {here} here"
+    settings = theirs.get("settings", {})  # an earlier version tells none
+    for name in sorted({*ours["settings"], *settings}):
+        if ours["settings"].get(name) != settings.get(name):
+            return f"has another value of {name} there than here"
     if not _same_folder(ours["folder"], theirs["folder"]):
         return f"is the directory {theirs['folder'][0]} there, {ours['folder'][0]} here"
     return ""

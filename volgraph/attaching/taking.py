@@ -17,6 +17,7 @@ from volgraph.translators.storage.posix.owner import Taken
 from ..overlaps import bricks_of, overlaps
 from ..shell_words import spec_words
 from .owners_process import is_stopped, why_silent
+from .plugin_settings import settings_of, warn_of_uncompared
 
 log = logging.getLogger("volgraph")
 
@@ -31,7 +32,7 @@ BRIEF_SECONDS = 1.0
 
 async def entered_or_attached(stack: AsyncExitStack, graph: Graph, wait: float, brief: bool) -> Graph:
     """Enter a graph with local disks, or one that uses the volume of the program that has them."""
-    graph.has_door = True
+    prepare_door(graph)
     used = await taken(graph, wait)
     try:
         await stack.enter_async_context(used)
@@ -64,7 +65,8 @@ async def owned(graph: Graph, wait: float) -> AsyncIterator[None]:
     """Enter a graph for a program that stays, such as `volgraph keep`: others use the volume through it. EBUSY: the
     disks stay in use for so long. A command may have them for a moment; after `TELL_SECONDS` the log says who is waited
     for."""
-    clock, graph.has_door = graph.seams.clock, True
+    prepare_door(graph)
+    clock = graph.seams.clock
     began, told = clock.monotonic(), False
     until = began + wait
     while True:
@@ -94,6 +96,13 @@ def _pid(busy: Taken) -> int:
     """0: it is not known, or belongs to another machine."""
     pid, here = busy.record.get("pid", ""), busy.record.get("host", "") == os.uname().nodename
     return int(pid) if here and pid.isascii() and pid.isdecimal() else 0
+
+
+def prepare_door(graph: Graph) -> None:
+    """Before the graph starts. Others compare their settings with those of this moment."""
+    graph.has_door = True
+    for node in graph.nodes:
+        settings_of(node)
 
 
 def _open_door(graph: Graph, after: float = 0) -> None:
@@ -151,6 +160,7 @@ async def attach(graph: Graph, busy: Taken, seconds: float) -> Graph | None:
         raise
     if what := difference(described(volume_of(graph.top)), there):
         raise _refusal(busy, f"its spec is another one: {what}. Open it with the same spec, or let that program end")
+    warn_of_uncompared(graph.nodes)
     return Outliving.instead_of(graph, busy.record.get("pid", "0"))
 
 

@@ -14,7 +14,7 @@ from volgraph.translators.storage.posix.owner import Taken
 
 from ..overlaps import bricks_of
 from .next_owner import Successor
-from .taking import PAUSE_SECONDS_MAX, attach, refuse_own, refused_for_good
+from .taking import PAUSE_SECONDS_MAX, attach, prepare_door, refuse_own, refused_for_good
 
 ASK_SECONDS = 3.0
 """How often a process that was started for clients is asked to make way."""
@@ -26,7 +26,8 @@ async def turn(graph: Graph, wait: float, waits_for: Callable[[Taken], object]) 
     `waits_for` is told who has them, if that is another program with the same volume. EBUSY: that program never lets
     this one in, or has not answered for so long; the error says why.
     """
-    clock, graph.has_door = graph.seams.clock, True
+    prepare_door(graph)
+    clock = graph.seams.clock
     until, asked_at = clock.monotonic() + wait, -ASK_SECONDS
     successor, told, has_place = Successor.of(graph), "", False
     while True:

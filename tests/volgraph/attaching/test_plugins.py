@@ -1,0 +1,137 @@
+"""Whoever shares a volume works through the translators that are open. So they must be made as its own are."""
+
+import errno
+import importlib.util
+import json
+import sys
+import threading
+from types import SimpleNamespace
+
+import attrs
+import pytest
+
+import volgraph
+from volgraph import Translator, option
+from volgraph.attaching.description import described, difference
+from volgraph.graph.options import size, text
+from volgraph.translators import Memory, Posix
+
+
+class Shifted(Translator):
+    def __init__(self, name, children, shift=0):
+        super().__init__(name, children)
+        self.shift, self.token = shift, id(self)
+
+
+class HandsOn(Shifted):
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **kwargs)
+
+
+@attrs.define(eq=False)
+class Cipher(Translator):
+    key: str = option(text, default="")
+    password: str = option(text, default="")
+    block: int = option(size(), default=1024)
+    rounds: int = 1
+
+
+def node(kind, *args, **kwargs):
+    return kind("mine", [Memory("disk")], *args, **kwargs)
+
+
+def compared(here, there):
+    return difference(described(here), json.loads(json.dumps(described(there))))
+
+
+def adding(number):
+    return lambda byte: byte + number
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "one", "other"),
+    [
+        (Shifted, "shift", 0, 7),
+        (HandsOn, "shift", 0, 7),
+        (Shifted, "shift", SimpleNamespace(key=b"one"), SimpleNamespace(key=b"two")),
+        (Shifted, "shift", adding(1), adding(2)),
+        (Shifted, "shift", str.upper, str.lower),
+        (Cipher, "rounds", 1, 2),
+        (Cipher, "key", "secret-one", "secret-two"),
+        (Cipher, "password", "secret-one", "secret-two"),
+    ],
+)
+def test_a_setting_that_differs_is_named_and_not_shown(kind, name, one, other):
+    here, there = node(kind, **{name: one}), node(kind, **{name: other})
+    assert compared(here, there) == f"mine has another value of {name} there than here"
+    assert "secret" not in json.dumps(described(there))
+
+
+def test_the_same_settings_may_be_written_in_other_ways():
+    assert not compared(node(Shifted), node(Shifted, shift=0))
+    assert not compared(node(Shifted, 7), node(Shifted, shift=7))
+    assert not compared(node(HandsOn), HandsOn(name="mine", children=(Memory("disk"),)))
+    assert not compared(node(Cipher, block="1KB"), node(Cipher))
+    assert not compared(node(Shifted, {"a": 1, "b": {2, 3}}), node(Shifted, {"b": {3, 2}, "a": 1}))
+    assert not compared(*(node(Shifted, SimpleNamespace(lock=threading.Lock(), add=adding(1))) for _ in range(2)))
+
+
+def on_disk(folder, shift):
+    return Shifted("mine", [Posix("a", directory=str(folder))], shift)
+
+
+def test_a_second_volume_of_one_program_is_shared_only_with_the_same_settings(tmp_path, caplog):
+    seen = []
+    with volgraph.open_sync(on_disk(tmp_path, seen)):
+        seen.append("what the translator has noted since")
+        for same in (seen, []):
+            with volgraph.open_sync(on_disk(tmp_path, same)) as second:
+                assert second.listdir("/") == []
+        with pytest.raises(OSError, match=r"another value of shift .* Close the other volume first") as caught:
+            volgraph.connect_sync(on_disk(tmp_path, 7))
+    assert caught.value.errno == errno.EBUSY
+    assert not caplog.messages
+
+
+class Closed:
+    def __reduce_ex__(self, protocol):
+        raise TypeError("it keeps its key")
+
+
+def test_a_setting_that_cannot_be_compared_is_warned_of(tmp_path, caplog):
+    with volgraph.open_sync(on_disk(tmp_path, Closed())), volgraph.open_sync(on_disk(tmp_path, Closed())):
+        assert "works with the shift that it was opened with" in caplog.text
+
+
+PLUGIN = """
+from volgraph import Translator
+
+STEP = 1
+UNUSED = 2
+
+def shifted(byte):
+    return byte + STEP
+
+class Base(Translator):
+    limit = 3
+
+class Mine(Base):
+    def change(self, data):
+        return bytes(map(shifted, data)) * 4
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "same"),
+    [("* 4", "* 44", False), ("= 1", "= 11", False), ("= 3", "= 33", False), ("= 2", "= 22\n\n", True)],
+)
+def test_a_plugin_that_is_edited_is_not_the_one_that_runs(tmp_path, monkeypatch, old, new, same):
+    def imported(source):
+        (tmp_path / "edited.py").write_text(source)
+        spec = importlib.util.spec_from_file_location("edited", tmp_path / "edited.py")
+        monkeypatch.setitem(sys.modules, "edited", importlib.util.module_from_spec(spec))
+        spec.loader.exec_module(sys.modules["edited"])
+        return node(sys.modules["edited"].Mine)
+
+    running, later = imported(PLUGIN), imported(PLUGIN.replace(old, new))
+    assert compared(later, running) == ("" if same else "mine has other code there: edited.Mine has changed")

@@ -1,0 +1,151 @@
+"""The settings of a plugin: its options, and the other arguments of its `__init__`.
+
+Whoever shares a volume works through the translators of the one who opened it first. So both must have the same
+settings. Any of them may be a secret: they are compared by hashes, and no message shows them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import logging
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+import attrs
+
+from volgraph.graph import Option, Translator, options_of
+from volgraph.graph.lazy_attrs import define
+from volgraph.graph.origins import is_plugin, plugin_classes
+
+log = logging.getLogger("volgraph")
+
+FOLDER_KEY = "directory"
+"""This option is compared as a place on a disk, whichever way it is written."""
+KEPT_AS = "_settings_at_start"
+TOOLS = frozenset(("_io", "_thread", "_queue", "socket"))
+"""The modules of open files, locks and the like. Each program has its own, and they are no settings."""
+
+
+@define(eq=False, repr=False)
+class Setting:
+    value: object
+    digest: str
+    complete: bool
+    """False: a part of the value does not tell what is in it."""
+
+    def __eq__(self, other: object) -> bool:
+        """A list that two translators of one program were given is the same one, also after the first has filled it."""
+        return isinstance(other, Setting) and (self.value is other.value or self.digest == other.digest)
+
+    def __hash__(self) -> int:
+        return 0
+
+
+def settings_of(node: Translator) -> Mapping[str, Setting]:
+    """By name. They are those of the first call, which must come before the node starts: a running node may change what
+    it was given."""
+    if not plugin_classes(type(node)):
+        return {}
+    if KEPT_AS not in vars(node):
+        given = {**_arguments(node), **{each.key: getattr(node, each.field) for each in plugin_options(type(node))}}
+        vars(node)[KEPT_AS] = {name: _setting(value) for name, value in given.items()}
+    kept: Mapping[str, Setting] = vars(node)[KEPT_AS]
+    return kept
+
+
+def plugin_options(cls: type[Translator]) -> list[Option]:
+    """The options that a class does not have from a class of volgraph."""
+    base = next(each for each in cls.__mro__ if issubclass(each, Translator) and not is_plugin(each.__module__))
+    inherited = {FOLDER_KEY, *(each.key for each in options_of(base))}
+    return [each for each in options_of(cls) if each.key not in inherited]
+
+
+def warn_of_uncompared(nodes: Iterable[Translator]) -> None:
+    """For nodes in whose place those of an open volume will work."""
+    for node in nodes:
+        for name in (name for name, setting in settings_of(node).items() if not setting.complete):
+            log.warning(
+                "%s: the volume is open already, and works with the %s that it was opened with. This one cannot be"
+                " compared with that: give %s plain values, such as the key itself",
+                *(node.name, name, type(node).__name__),
+            )
+
+
+def _arguments(node: Translator) -> dict[str, object]:
+    """What `__init__` was called with, defaults too; without name, children and options."""
+    args, kwargs = vars(node)["_made_with"]
+    try:
+        bound = inspect.signature(type(node).__init__).bind(node, *args, **kwargs)
+    except TypeError:  # a copy of a node, which was made without `__init__`
+        return {}
+    bound.apply_defaults()
+    given = dict(list(bound.arguments.items())[1:])
+    for name, parameter in bound.signature.parameters.items():
+        if parameter.kind is parameter.VAR_KEYWORD:
+            given |= given.pop(name)
+        elif parameter.kind is parameter.VAR_POSITIONAL and name in given:
+            given |= {f"{name}[{place}]": value for place, value in enumerate(given.pop(name))}
+    options = {each.field for each in options_of(type(node))}
+    known = {"name", "children", *(field.alias for field in attrs.fields(type(node)) if field.name in options)}
+    return {
+        name: value
+        for name, value in given.items()
+        if name not in known and value is not node.name and not _are_children(value, node)
+    }
+
+
+def _are_children(value: object, node: Translator) -> bool:
+    return isinstance(value, list | tuple) and bool(value) and list(map(id, value)) == list(map(id, node.children))
+
+
+def _setting(value: object) -> Setting:
+    closed: list[object] = []
+    try:
+        text = _written(value, closed)
+    except RecursionError:  # it contains itself
+        text, closed = type(value).__qualname__, [value]
+    return Setting(value, hashlib.sha256(text.encode(errors="replace")).hexdigest(), not closed)
+
+
+def _written(value: Any, closed: list[object]) -> str:
+    """A text that is the same in each process for the same value. Parts that do not tell what is in them are added to
+    `closed`."""
+    if isinstance(value, float) and value.is_integer():
+        value = int(value)
+    if value is None or isinstance(value, str | int | float):
+        return repr(value)
+    if isinstance(value, bytes | bytearray | memoryview):
+        return repr(bytes(value))
+    if isinstance(value, os.PathLike):
+        return repr(os.fspath(value))
+    if isinstance(value, Translator):
+        return f"<{value.name}>"
+    if isinstance(value, type | ModuleType):
+        return f"<{value.__name__}>"
+    if isinstance(value, Mapping | set | frozenset):
+        members = value.items() if isinstance(value, Mapping) else value
+        return "{" + ",".join(sorted(_written(each, closed) for each in members)) + "}"
+    if isinstance(value, list | tuple):
+        return "[" + ",".join(_written(each, closed) for each in value) + "]"
+    return f"{type(value).__qualname__}{_written(_parts(value, closed), closed)}"
+
+
+def _parts(value: Any, closed: list[object]) -> list[object]:
+    """What a function or another object consists of. Of objects, that is what pickle would take."""
+    if isinstance(value, CodeType):
+        return [value.co_code, value.co_consts, value.co_names]
+    try:
+        if not isinstance(value, FunctionType):
+            parts = value.__reduce_ex__(4)
+            return [list(each) if isinstance(each, Iterator) else each for each in parts]
+        cells = [cell.cell_contents for cell in value.__closure__ or ()]
+        return [value.__code__ if value.__name__ == "<lambda>" else value.__qualname__, value.__defaults__, cells]
+    except RecursionError:
+        raise
+    except Exception:  # any class may refuse in its own way
+        if type(value).__module__ not in TOOLS:
+            closed.append(value)
+        return []
