@@ -9,7 +9,8 @@ To be read in this order:
     options, capabilities       what a type declares of itself
     class_mistakes              what a type must not declare
     misspelt_fops               a method that was meant as a fop
-    missing_replies             a fop whose author forgot a `return`, an `await` or an `async`
+    missing_replies             a fop whose author forgot a `return`, an `await` or an `async`, or gave a wrong type
+    faults                      a bug in a translator, in words that name its class
     origins                     which classes are plugins, and the text that they were made from
     built_in, registry          the class of each type name
     link, checks, graph         from a spec to nodes that are started and stopped together

@@ -1,36 +1,43 @@
-"""An author forgot a `return`, an `await` or an `async`, so a fop gives no reply. The caller that uses the reply gets
-an error that says so.
+"""An author forgot a `return`, an `await` or an `async`, or returned something of the wrong type, so a fop gives no
+reply. The caller that uses the reply gets an error that says so.
 
-Only classes from outside volgraph are watched.
+Only classes from outside volgraph are watched: mypy has looked at the others.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from functools import wraps
+import weakref
+from collections.abc import Awaitable, Callable, Mapping
+from functools import cache, wraps
 from inspect import isawaitable, iscoroutinefunction
-from types import FunctionType
+from types import CoroutineType, FunctionType
 from typing import Any, NoReturn
 
-from .fops import FOPS, Fops
-from .translator import Translator
+import attrs
 
-OWN_MODULES = "volgraph."
-"""mypy has looked at the classes there."""
+from . import replies
+from .faults import WrongReply
+from .fops import FOPS, Fops
+from .futures import ReadyReply
+from .origins import is_plugin
+from .translator import Translator
+from .types import Iatt, as_buffer
 
 
 class NoReply:
     """Stands where a reply belongs, or where something belongs that can be awaited. Most callers ignore the reply of a
-    `flush`: they get along with this one."""
+    `flush`: they get along with this one. So do those who read only what the reply of another fop, `instead`, has."""
 
-    def __init__(self, why: str) -> None:
-        self._why = why
+    def __init__(self, why: str, instead: object = None) -> None:
+        self._why, self._instead = why, instead
 
     def __await__(self) -> NoReturn:
-        raise TypeError(self._why)
+        raise WrongReply(self._why)
 
-    def __getattr__(self, name: str) -> NoReturn:
-        raise AttributeError(self._why)
+    def __getattr__(self, name: str) -> Any:
+        if not name.startswith("_") and hasattr(self._instead, name):
+            return getattr(self._instead, name)
+        raise WrongReply(self._why)
 
 
 def watched(node: Translator) -> dict[str, Callable[..., Awaitable[Any]]]:
@@ -41,38 +48,132 @@ def watched(node: Translator) -> dict[str, Callable[..., Awaitable[Any]]]:
         method = getattr(type(node), name)
         if method is getattr(Translator, name):
             method = type(node).relay  # it receives each fop that the class does not have
-        if isinstance(method, FunctionType) and not method.__module__.startswith(OWN_MODULES):
+        if isinstance(method, FunctionType) and is_plugin(method.__module__):
             watch = _watched if iscoroutinefunction(method) else _plain
             looks[name] = watch(node, name, getattr(node, name))
     return looks
 
 
 def _watched(node: Translator, name: str, method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+    wanted = _reply_class(name)
+    is_right = _IS_RIGHT.get(wanted)
+
     @wraps(method)
     async def fop(*args: Any, **kwargs: Any) -> Any:
         reply = await method(*args, **kwargs)
-        if reply is None:
-            return NoReply(_why(node, name, reply, "return"))
-        return NoReply(_why(node, name, reply, "await")) if hasattr(reply, "__await__") else reply
+        if isinstance(reply, wanted) and (is_right is None or is_right(reply)):
+            return reply
+        return _unusual(node, name, reply)
 
     return fop
 
 
 def _plain(node: Translator, name: str, method: Callable[..., object]) -> Callable[..., Any]:
     """For a `def` without `async`, which may return what a child has answered."""
+    wanted = _reply_class(name)
+    is_right = _IS_RIGHT.get(wanted)
+
+    def looked_at(reply: object) -> object:
+        right = isinstance(reply, wanted) and (is_right is None or is_right(reply))
+        return reply if right else _unusual(node, name, reply)
+
+    async def later(answer: Awaitable[object]) -> object:
+        return looked_at(await answer)
 
     @wraps(method)
     def fop(*args: Any, **kwargs: Any) -> Any:
         answer = method(*args, **kwargs)
-        return answer if isawaitable(answer) else NoReply(_why(node, name, answer, "async"))
+        if type(answer) is ReadyReply:
+            reply = looked_at(answer.value)
+            return answer if reply is answer.value else ReadyReply(reply)
+        if type(answer) is CoroutineType and _is_of_plugin(answer):
+            watching = later(answer)
+            weakref.finalize(watching, answer.close).atexit = False  # a graph that ends closes work that has not begun
+            return watching
+        return answer if isawaitable(answer) else NoReply(_why(node, name, _kind(answer), "async"))
 
     return fop
 
 
-def _why(node: Translator, name: str, reply: object, forgotten: str) -> str:
-    wanted = getattr(Fops, name).__annotations__["return"].removeprefix("Awaitable[").removesuffix("]")
-    returned = "None" if reply is None else f"a {type(reply).__name__}"
-    return (
-        f"{node.name}: {name} of {type(node).__name__} returned {returned}, and must return {wanted}:"
-        f" is `{forgotten}` forgotten?"
+def _is_of_plugin(work: CoroutineType[Any, Any, Any]) -> bool:
+    return work.cr_frame is not None and is_plugin(work.cr_frame.f_globals.get("__name__", ""))
+
+
+@cache
+def _reply_class(name: str) -> type[Any]:
+    written = getattr(Fops, name).__annotations__["return"].removeprefix("Awaitable[").removesuffix("]")
+    return getattr(replies, written)  # type: ignore[no-any-return]
+
+
+# --- what a reply holds ----------------------------------------------------------------------------------------------
+
+
+def _is_listing(entries: Any) -> bool:
+    return isinstance(entries, list | tuple) and all(isinstance(getattr(each, "name", 0), bytes) for each in entries)
+
+
+def _are_xattrs(values: Any) -> bool:
+    return isinstance(values, Mapping) and all(
+        isinstance(key, str) and isinstance(value, _BYTES) for key, value in values.items()
     )
+
+
+_BYTES = (bytes, bytearray, memoryview)
+_IS_RIGHT: Mapping[type[Any], Callable[[Any], bool]] = {
+    replies.Data: lambda reply: isinstance(reply.data, (bytes, bytearray)) or _is_flat(reply.data),
+    replies.Target: lambda reply: isinstance(reply.target, _BYTES),
+    replies.Written: lambda reply: hasattr(reply.count, "__index__"),
+    replies.Copied: lambda reply: hasattr(reply.count, "__index__"),
+    replies.Sought: lambda reply: hasattr(reply.offset, "__index__"),
+    replies.LookedUp: lambda reply: isinstance(reply.iatt, Iatt),
+    replies.Attributes: lambda reply: isinstance(reply.iatt, Iatt),
+    replies.Entries: lambda reply: _is_listing(reply.entries),
+    replies.Xattrs: lambda reply: _are_xattrs(reply.values),
+}
+"""By the class of a reply, a test of its first field, which is what the caller has asked for."""
+_IN_WORDS = {
+    "data": "bytes",
+    "target": "bytes",
+    "count": "an int",
+    "offset": "an int",
+    "iatt": "an Iatt",
+    "entries": "a list of Entry with bytes as names",
+    "values": "a dict of bytes by str",
+}
+
+
+def _is_flat(data: object) -> bool:
+    return isinstance(data, memoryview) and as_buffer(data) is data
+
+
+def _unusual(node: Translator, name: str, reply: Any) -> Any:
+    """What the caller gets in place of something that is not plainly the reply of this fop."""
+    if isinstance(reply, NoReply):  # of a node below, which it names
+        return reply
+    if reply is None or hasattr(reply, "__await__"):
+        return NoReply(_why(node, name, _kind(reply), "return" if reply is None else "await"))
+    wanted = _reply_class(name)
+    fields = [field.name for field in attrs.fields(wanted)]
+    if not all(hasattr(reply, field) for field in fields):
+        return NoReply(_why(node, name, _kind(reply)), None if type(reply).__module__ == "builtins" else reply)
+    if wanted not in _IS_RIGHT or _IS_RIGHT[wanted](reply):
+        return reply
+    first = getattr(reply, fields[0])
+    if wanted is replies.Data and (data := as_buffer(first)) is not None:
+        return replies.Data.with_data(reply, data)
+    return NoReply(
+        f"{node.name}: {name} of {type(node).__name__} returned {wanted.__name__} with {_kind(first)} as"
+        f" {fields[0]}: it must be {_IN_WORDS[fields[0]]}"
+    )
+
+
+def _kind(value: object) -> str:
+    return "None" if value is None else f"a {type(value).__name__}"
+
+
+def _why(node: Translator, name: str, returned: str, forgotten: str = "") -> str:
+    wanted = _reply_class(name).__name__
+    said = f"{node.name}: {name} of {type(node).__name__} returned {returned}, and must return {wanted}"
+    if forgotten:
+        return f"{said}: is `{forgotten}` forgotten?"
+    return f"{said}: write `return reply.with_data(...)`" if name == "readv" else said

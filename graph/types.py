@@ -26,6 +26,18 @@ NAME_BYTES_MAX = 255
 """Linux's limit for one name in a directory."""
 
 
+def as_buffer(data: Any) -> Buffer | None:
+    """The same contents in a form that a socket takes, and whose `len` counts bytes. None if they are no bytes at all,
+    as a str is not."""
+    if isinstance(data, (bytes, bytearray)):
+        return data
+    try:
+        view = data if type(data) is memoryview else memoryview(data)
+        return view if view.c_contiguous and view.itemsize == view.ndim == 1 else view.tobytes()
+    except (TypeError, ValueError):  # the second: a view that was released
+        return None
+
+
 class Gfid(bytes):
     """The 16-byte identity of a file, directory or symlink; the same on every copy.
 

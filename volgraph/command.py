@@ -79,6 +79,7 @@ class _Version(argparse.Action):
 
 def _failed(error: Exception) -> int:
     """Print an error that a person can mend, and return the exit status. Any other error is a bug, and is raised."""
+    from volgraph.graph.faults import WrongReply
     from volgraph.volspec import SpecError
     from volgraph.volspec.errors import printable
 
@@ -93,6 +94,9 @@ def _failed(error: Exception) -> int:
         return 2
     if isinstance(error, SpecError):
         print(error, file=sys.stderr)
+        return 1
+    if isinstance(error, WrongReply):  # its traceback shows only who has used the reply
+        print(f"volgraph: {printable(str(error))}", file=sys.stderr)
         return 1
     if not isinstance(error, OSError):
         raise error

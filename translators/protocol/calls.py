@@ -12,6 +12,7 @@ import anyio
 from volgraph.graph import Buffer, Call, Fd, Outcome, ProtocolError, ReplyFuture, Translator, fail
 from volgraph.graph.chains import Step
 from volgraph.graph.network import Connection
+from volgraph.graph.types import as_buffer
 
 from .wire import handshake, rpc
 from .wire.chain import CHAIN, encode_calls, read_results
@@ -172,6 +173,8 @@ class Calls:
         """
         if procedure.asks_for_bytes and args[1] > PAYLOAD_BYTES_MAX:
             args = (args[0], PAYLOAD_BYTES_MAX, *args[2:])  # a read may return less than was asked for
+        elif procedure.data_at is not None and type(args[procedure.data_at]) is not bytes:
+            args = self._sendable(args, procedure.data_at)
         body = procedure.encode_request(args, number, call.xdata)
         decode = procedure.decode_opened if procedure.opens else procedure.decode_reply
         payload: Buffer = b"" if procedure.data_at is None else args[procedure.data_at]
@@ -187,6 +190,14 @@ class Calls:
             pending = Pending(decode, self._now(), False, args[1] if procedure.asks_for_bytes else len(payload))
         self._send_in_turn(pending, procedure.number, call, owner, body, payload)
         return pending
+
+    def _sendable(self, args: Sequence[Any], at: int) -> Sequence[Any]:
+        """The arguments of a write, with bytes as its data. After half a message, the server would write the next one
+        into the file."""
+        data = as_buffer(args[at])
+        if data is None:
+            raise TypeError(f"{self._owner.name}: the data of writev is a {type(args[at]).__name__}: it must be bytes")
+        return args if data is args[at] else (*args[:at], data, *args[at + 1 :])
 
     def chain(
         self, node: Translator, call: Call, owner: bytes, steps: Sequence[Step], number: Callable[[Fd], int]

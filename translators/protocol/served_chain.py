@@ -92,9 +92,12 @@ class ServedChain:
         self._go_on()
 
     def _succeed(self, procedure: Procedure, answer: Any) -> None:
-        if self.serving.names is not None:
-            self.serving.names.rename_answer(answer)
-        self.results.append(procedure.encode_reply(answer, 0))
+        try:
+            if self.serving.names is not None:
+                self.serving.names.rename_answer(answer)
+            self.results.append(procedure.encode_reply(answer, 0))
+        except Exception as error:  # it is no reply
+            self._fail(procedure, error)
 
     def _fail(self, procedure: Procedure, error: Exception) -> None:
         self.results.append(self.serving.failure(procedure, error))

@@ -13,6 +13,7 @@ from volgraph.graph import (
     Acknowledged,
     Buffer,
     Call,
+    Data,
     Entries,
     Entry,
     Fd,
@@ -26,9 +27,11 @@ from volgraph.graph import (
     is_outcome_unknown,
 )
 from volgraph.graph.errors import errno_of
+from volgraph.graph.faults import fault_in_words
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.peers import Peer
 from volgraph.graph.tasks import Tasks
+from volgraph.graph.types import as_buffer
 
 from .changed_names import AnnouncedNames
 from .glusterfs_healers import HEALER_FOPS
@@ -161,9 +164,11 @@ class Serving:
 
         def answered(future: ReplyFuture[Any]) -> None:
             try:
-                self._succeed(xid, procedure, args, future.result())
+                reply = future.result()
             except Exception as error:
                 self._fail(xid, procedure, error)
+            else:
+                self._succeed(xid, procedure, args, reply)
 
         self.follow(procedure, args, answer, answered)
 
@@ -200,24 +205,30 @@ class Serving:
     # --- replies -----------------------------------------------------------------------------------------------------
 
     def _succeed(self, xid: int, procedure: Procedure, args: list[Any], answer: Any) -> None:
-        number = 0
-        if self.names is not None:
-            self.names.rename_answer(answer)
-        if procedure.opens:
-            fd: Fd = args[-1]
-            if isinstance(answer, Made):
-                fd.gfid = answer.iatt.gfid
-            if self.client_gone:
-                self.volume.release(fd)
-                return
-            number = self.fds.add(fd)
-        elif procedure.lists:
-            answer = _with_dots(answer, args[0], args[2])
+        """Nothing is sent before the whole reply is known to be bytes. After half a message, the client would take the
+        next one for the contents of a file."""
+        number: int | None = None
         try:
-            body = procedure.encode_reply(answer, number)
+            if self.names is not None:
+                self.names.rename_answer(answer)
+            if procedure.opens:
+                fd: Fd = args[-1]
+                if isinstance(answer, Made):
+                    fd.gfid = answer.iatt.gfid
+                if self.client_gone:
+                    self.volume.release(fd)
+                    return
+                number = self.fds.add(fd)
+            elif procedure.lists:
+                answer = _with_dots(answer, args[0], args[2])
+            elif procedure.reads and type(answer.data) is not bytearray:
+                answer = _sendable(answer)
+            body = procedure.encode_reply(answer, number or 0)
         except Exception as error:
-            if procedure.opens:  # the client does not get its number
+            if number is not None:  # the client does not get it
                 self.fds.release(number)
+            elif procedure.opens:
+                self.volume.release(args[-1])
             self._fail(xid, procedure, error)
             return
         if procedure.reads:
@@ -235,7 +246,7 @@ class Serving:
         if isinstance(error, OSError):
             code = errno.ENOTCONN if is_outcome_unknown(error) else errno_of(error)
         else:
-            log.error("%s: %s", self.volume.name, procedure.fop, exc_info=error)
+            log.error("%s: %s: %s", self.volume.name, procedure.fop, fault_in_words(error), exc_info=error)
         return procedure.encode_failure(code)
 
     def _reply(self, xid: int, body: bytes) -> None:
@@ -259,6 +270,13 @@ async def _opened_again(volume: Translator, call: Call, loc: Loc, flags: int, fd
             raise
     call.pid = REOPENING.pid
     return await volume.open(call, loc, flags, fd)
+
+
+def _sendable(reply: Data) -> Data:
+    data = as_buffer(reply.data)
+    if data is None:
+        raise TypeError(f"the data of the reply is a {type(reply.data).__name__}: it must be bytes")
+    return reply if data is reply.data else reply.with_data(data)
 
 
 def _with_dots(listing: Entries, fd: Fd, offset: int) -> Entries:

@@ -19,6 +19,7 @@ import attrs
 
 from volgraph.graph import Buffer, ReplyFuture
 from volgraph.graph.errors import CopiesDiffer, errno_of
+from volgraph.graph.faults import fault_in_words
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.tasks import rest_of
 from volgraph.volspec.errors import printable
@@ -208,12 +209,18 @@ class Device:
         except asyncio.CancelledError:
             self._send(unique, errno.EINTR)
         except Exception as error:
-            log.error("%s", Request(kind).name, exc_info=error)
-            self._send(unique, errno.EIO)
+            self._send_fault(kind, unique, error)
         else:
-            self._send(unique, 0, answer)
+            try:
+                self._send(unique, 0, answer)
+            except Exception as error:  # it is no bytes, or the kernel has refused it: the mount must go on
+                self._send_fault(kind, unique, error)
         finally:
             self._waiting.pop(unique, None)
+
+    def _send_fault(self, kind: int, unique: int, bug: Exception) -> None:
+        log.error("%s: %s", Request(kind).name, fault_in_words(bug), exc_info=bug)
+        self._send(unique, errno.EIO)
 
     def _log_conflict(self, error: CopiesDiffer, kind: int, number: int, body: Buffer) -> None:
         """Once for each file. The program that reads it is only told that the disk has failed."""
