@@ -37,9 +37,10 @@ from volgraph.graph import (
     Translator,
     Xdata,
     children_first,
-    fail,
     fan_out,
 )
+from volgraph.graph.errors import with_errno
+from volgraph.graph.faults import fault_in_words
 from volgraph.graph.keys import SUSPECT_KEY
 from volgraph.translators.cluster.synced_root import INTERNAL_PID, NEVER_SYNCED, REFUSALS
 from volgraph.translators.storage.heal_index import COUNT_KEY, COUNT_VALUE
@@ -51,7 +52,7 @@ from .identities import ID_BYTES, NO_ID, Admission, Identity, admit, agreeing
 from .left_out import Places, known_keys, packed, unpacked
 from .milestones import Milestones
 from .new_copies import questions
-from .next_step import next_step
+from .next_step import BUG, next_step
 from .predecessors import KEPT_MAX, replaced_before
 from .predecessors import read as read_predecessors
 from .rivals import replaced
@@ -116,6 +117,8 @@ class KnownChildren:
         self.began_new = False
         """No child had an id, so this client has begun a new mirror."""
         self._watching = False
+        self._bugs_told: dict[int, str] = {}
+        """By child, its last bug in the log. A child that is kept out is asked again and again."""
 
     @property
     def key(self) -> str:
@@ -252,22 +255,22 @@ class KnownChildren:
         asked |= {keys.replaced: ID_BYTES * KEPT_MAX, **self._milestones.asked}
         call = Call(pid=INTERNAL_PID, xdata=asked)
         moment = self._milestones.moment
-        reply: LookedUp | None = None
+        xdata: Xdata | None = None
         trouble = ""
         try:
-            reply = yield self._afr.children[child].lookup(call, ROOT_LOC)
-        except OSError as error:
-            trouble = f"its root cannot be looked up: {error.strerror}"
+            reply: LookedUp = yield self._afr.children[child].lookup(call, ROOT_LOC)
+            xdata = dict(reply.xdata or {})
+        except Exception as error:
+            trouble = f"its root cannot be looked up: {self._failure(child, error).strerror}"
         if self._asked.get(child) is not question:
             return  # the child went down meanwhile, or was asked again
         del self._asked[child]
-        if reply is None:
+        if xdata is None:
             self.heard.add(child)
             if self.checking:
                 self._keep_out(child, trouble)
-            return
-        xdata = reply.xdata or {}
-        if self._learn_places(child, xdata):
+            self._afr.graph.node_changed()  # whoever opens the volume waits for this answer
+        elif self._learn_places(child, xdata):
             for each in (child, *self.identities):
                 self.ask(each)
         elif not self._must_ask_again(child, xdata, moment):
@@ -354,8 +357,10 @@ class KnownChildren:
     def _tell_new_copies(self, child: int, identity: Identity | None) -> Conversation:
         """Tell the server of a child which new copies this program knows (see `new_copies`)."""
         for question in questions(self._afr, child, identity):
-            with suppress(OSError):  # an older server
+            try:
                 yield self._afr.children[child].getxattr(Call(pid=INTERNAL_PID), ROOT_LOC, question)
+            except Exception as error:  # an older server refuses, which does no harm
+                self._failure(child, error)
 
     def _ask_children_without_identity(self, child: int) -> None:
         """`child` has an identity that another client wrote. That client may have written to the others, too, after
@@ -440,8 +445,8 @@ class KnownChildren:
                     raise
             finally:
                 node.release(root)
-        except OSError as error:
-            failure = error
+        except Exception as error:
+            failure = self._failure(child, error)
         if self._writing is write:
             self._writing = None
             self._after_write(child, identity, failure)
@@ -459,6 +464,7 @@ class KnownChildren:
             self._decide(better=True)
         else:
             self._keep_out(child, f"its id cannot be written: {error.strerror}")
+            self._afr.graph.node_changed()
 
     def _stop_checking(self, child: int, reason: str) -> None:
         """A child cannot store its identity: use all children without a check."""
@@ -566,6 +572,17 @@ class KnownChildren:
 
     # --- conversations -----------------------------------------------------------------------------------------------
 
+    def _failure(self, child: int, error: Exception) -> OSError:
+        """What a child has raised, as an error with a reason for people. A bug is logged with its traceback, as no
+        caller is there to get it."""
+        if isinstance(error, OSError):
+            return with_errno(error)
+        said = fault_in_words(error)
+        if self._bugs_told.get(child) != said:
+            self._bugs_told[child] = said
+            log.error("%s: %s", self._afr.name, said, exc_info=error)
+        return OSError(errno.EIO, BUG + said.replace(",", ""))  # commas part the reasons of several children
+
     def _go_on(self, conversation: Conversation, answer: ReplyFuture[Any] | None = None) -> None:
         """Start a conversation, or continue it with the answer that it waited for.
 
@@ -586,8 +603,6 @@ def _hand_over(answer: ReplyFuture[Any], conversation: Conversation) -> Awaitabl
     """Continue a conversation with a settled answer. Returns the next thing that it waits for."""
     try:
         reply = answer.result()
-    except OSError as error:
+    except Exception as error:
         return conversation.throw(error)
-    except Exception as bug:
-        return conversation.throw(fail(errno.EIO, f"{type(bug).__name__}: {bug}"))
     return conversation.send(reply)

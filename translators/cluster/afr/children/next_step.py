@@ -6,6 +6,9 @@ from volgraph.graph import Translator, children_first
 
 from .identities import FORGOTTEN, MISPLACED, REPLACED, SAME_COPY, SAME_DISK, STRANGERS, TWIN, UNKNOWN
 
+BUG = "there is a bug: "
+"""In the reason why a child is kept out, this stands before the words about a bug in a translator."""
+
 
 def swap(child: Translator, why: str) -> str:
     """ "" unless the child has the disk of another one. The directories of servers stand in the specs of these."""
@@ -21,6 +24,8 @@ def next_step(child: Translator, why: str, can_be_filled: bool = True) -> str:
     """`why`: the reason, as `identities.admit` gives it. Like the reason, this contains no comma. `can_be_filled`:
     another copy takes part."""
     name = child.name
+    if BUG in why:
+        return "correct that code and start the program again; the disk needs nothing"
     if why.startswith(STRANGERS):
         return "is the right disk mounted for each copy? status tells how many files each has"
     if why == FORGOTTEN:
