@@ -11,6 +11,7 @@ To be read in this order:
     misspelt_fops               a method that was meant as a fop
     missing_replies             a fop whose author forgot a `return`, an `await` or an `async`, or gave a wrong type
     faults                      a bug in a translator, in words that name its class
+    stray_locks                 a lock that such a bug would leave behind
     origins                     which classes are plugins, and the text that they were made from
     built_in, registry          the class of each type name
     link, checks, graph         from a spec to nodes that are started and stopped together

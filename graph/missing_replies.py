@@ -20,6 +20,7 @@ from .faults import WrongReply
 from .fops import FOPS, Fops
 from .futures import ReadyReply
 from .origins import is_plugin
+from .stray_locks import give_back, may_leave_lock
 from .translator import Translator
 from .types import Iatt, as_buffer
 
@@ -60,7 +61,12 @@ def _watched(node: Translator, name: str, method: Callable[..., Awaitable[Any]])
 
     @wraps(method)
     async def fop(*args: Any, **kwargs: Any) -> Any:
-        reply = await method(*args, **kwargs)
+        try:
+            reply = await method(*args, **kwargs)
+        except Exception as error:
+            if may_leave_lock(name, error):
+                await node.tasks.start(give_back(node, name, method, args, kwargs))
+            raise
         if isinstance(reply, wanted) and (is_right is None or is_right(reply)):
             return reply
         return _unusual(node, name, reply)
@@ -68,7 +74,7 @@ def _watched(node: Translator, name: str, method: Callable[..., Awaitable[Any]])
     return fop
 
 
-def _plain(node: Translator, name: str, method: Callable[..., object]) -> Callable[..., Any]:
+def _plain(node: Translator, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
     """For a `def` without `async`, which may return what a child has answered."""
     wanted = _reply_class(name)
     is_right = _IS_RIGHT.get(wanted)
@@ -77,17 +83,31 @@ def _plain(node: Translator, name: str, method: Callable[..., object]) -> Callab
         right = isinstance(reply, wanted) and (is_right is None or is_right(reply))
         return reply if right else _unusual(node, name, reply)
 
-    async def later(answer: Awaitable[object]) -> object:
-        return looked_at(await answer)
+    async def later(answer: Awaitable[object], args: Any, kwargs: Any) -> object:
+        try:
+            return looked_at(await answer)
+        except Exception as error:
+            if may_leave_lock(name, error):
+                await unlock_and_raise(error, args, kwargs)
+            raise
+
+    async def unlock_and_raise(bug: Exception, args: Any, kwargs: Any) -> NoReturn:
+        await node.tasks.start(give_back(node, name, method, args, kwargs))
+        raise bug
 
     @wraps(method)
     def fop(*args: Any, **kwargs: Any) -> Any:
-        answer = method(*args, **kwargs)
+        try:
+            answer = method(*args, **kwargs)
+        except Exception as error:
+            if may_leave_lock(name, error):
+                return unlock_and_raise(error, args, kwargs)
+            raise
         if type(answer) is ReadyReply:
             reply = looked_at(answer.value)
             return answer if reply is answer.value else ReadyReply(reply)
         if type(answer) is CoroutineType and _is_of_plugin(answer):
-            watching = later(answer)
+            watching = later(answer, args, kwargs)
             weakref.finalize(watching, answer.close).atexit = False  # a graph that ends closes work that has not begun
             return watching
         return answer if isawaitable(answer) else NoReply(_why(node, name, _kind(answer), "async"))

@@ -1,13 +1,18 @@
 """A translator with a bug stands below a mirror. Its author is told where the bug is, and nothing waits in vain."""
 
+import os
+from types import SimpleNamespace
+
 import anyio
 import attrs
 import pytest
 
 import volgraph
 from volgraph import Translator
+from volgraph.graph import ROOT_LOC, Call, Fd, Flock, Loc, LockCommand, LockType
 from volgraph.testing import run
 from volgraph.translators import Afr, Memory
+from volgraph.translators.cluster.distribute.locking import layout_lock, locked
 
 
 @attrs.define(eq=False)
@@ -34,6 +39,11 @@ class BuggyAtOnce(Buggy):
         if self.how == "after":
             Translator.relay(self, fop, *args)
         raise KeyError("oops")
+
+
+class BuggyInAHelper(Buggy):
+    def relay(self, fop, *args):
+        return super().relay(fop, *args)
 
 
 def mirror(kind, stores=None, **bug):
@@ -75,5 +85,79 @@ def test_a_new_mirror_names_the_bug_that_keeps_it_from_starting(at, caplog):
             async with volgraph.open(mirror(Buggy, at=at)[0]):
                 pass
         assert anyio.current_time() - began < 1
+
+    run(main, seed=0)
+
+
+@pytest.mark.parametrize("kind", [Buggy, BuggyAtOnce, BuggyInAHelper])
+@pytest.mark.parametrize("at", ["finodelk", "entrylk"])
+def test_the_next_change_works_after_a_lock_call_has_ended_in_a_bug(kind, at):
+    async def change(volume, name):
+        async with await volume.open("/f", "r+") as file:
+            await file.write(name.encode())
+        await volume.mkdir("/d/dir")
+
+    async def main():
+        top, disks = mirror(kind, how="after")
+        top.eager_entry_lock = False
+        async with volgraph.open(top) as volume:
+            await volume.write_bytes("/f", b"old")
+            await volume.mkdir("/d")
+            await anyio.sleep(10)
+            top.children[0].at = at
+            with pytest.raises(KeyError):
+                await change(volume, "one")
+            top.children[0].at = ""
+            await anyio.sleep(10)
+            assert [disk.locks.held for disk in disks] == [0, 0, 0]
+            with anyio.fail_after(10):
+                await volume.write_bytes("/f", b"two")
+
+    run(main, seed=0)
+
+
+@pytest.mark.parametrize("at", ["inodelk", "lk"])
+def test_a_callers_lock_that_ends_in_a_bug_is_held_on_no_copy(at):
+    async def main():
+        top, disks = mirror(Buggy, how="after")
+        call, node = Call(lk_owner=b"owner"), top.children[0]
+        async with volgraph.open(top) as volume:
+            await volume.write_bytes("/f", b"old")
+            await anyio.sleep(10)
+            fd = Fd((await top.lookup(call, Loc(parent=ROOT_LOC.gfid, name=b"f"))).iatt.gfid, os.O_RDWR)
+            await top.open(call, Loc(fd.gfid), os.O_RDWR, fd)
+            node.at = at
+            with pytest.raises(KeyError):
+                await getattr(top, at)(call, *([fd] if at == "lk" else ["mine", ROOT_LOC]), LockCommand.SET, Flock())
+            assert [disk.locks.held for disk in disks] == [0, 0, 0]
+
+    run(main, seed=0)
+
+
+def test_an_unlock_that_ends_in_a_bug_still_reaches_the_disk():
+    async def main():
+        disk, call = Memory("a"), Call(lk_owner=b"owner")
+        node = Buggy("x", [disk])
+        async with volgraph.open(node):
+            await node.inodelk(call, "mine", ROOT_LOC, LockCommand.SET, Flock())
+            node.at = "inodelk"
+            with pytest.raises(KeyError):
+                await node.inodelk(call, "mine", ROOT_LOC, LockCommand.SET, Flock(LockType.UNLOCK))
+            assert disk.locks.held == 0
+
+    run(main, seed=0)
+
+
+def test_distribute_gives_back_the_other_locks_too():
+    async def main():
+        top, disks = mirror(Buggy)
+        async with volgraph.open(top):
+            top.children[0].at = "inodelk"
+            children = SimpleNamespace(tasks=top.tasks, own_call=top.copies.own_call)
+            with pytest.raises(KeyError):
+                async with locked(children, *(layout_lock(child, ROOT_LOC.gfid) for child in top.children)):
+                    pass
+            await anyio.sleep(1)
+            assert [disk.locks.held for disk in disks] == [0, 0, 0]
 
     run(main, seed=0)

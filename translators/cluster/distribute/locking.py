@@ -111,16 +111,16 @@ async def locked(children: Children, *locks: Lock, wait: bool = True) -> AsyncIt
 
 async def _take_at_once(children: Children, call: Call, locks: list[Lock], held: list[Lock]) -> Lock | None:
     """Take the locks that are free, and add them to `held`. Returns the first one that another client has, or None."""
-    refused: list[tuple[Lock, OSError]] = []
+    refused: list[tuple[Lock, Exception]] = []
     asked = [children.tasks.start(lock.take(call, wait=False)) for lock in locks]
     for lock, answer in zip(locks, asked, strict=True):
         try:
             await answer
             held.append(lock)
-        except OSError as error:
+        except Exception as error:  # also a bug: the other locks must be in `held` before it is raised
             refused.append((lock, error))
     for _, why in refused:
-        if why.errno != errno.EAGAIN:
+        if not isinstance(why, OSError) or why.errno != errno.EAGAIN:
             raise why
     return refused[0][0] if refused else None
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -218,7 +218,13 @@ class Asking:
             self.lock.take(answers, (afr.children[child],), self.call, self.domain, wait)
         # A child that lets the caller wait is not late. The wait ends if the child is fenced for something else.
         withdrawal = partial(withdraw, afr, self.waiter, self.call, self.lock, self.domain) if wait else None
-        outcomes = await afr.laggards.gather(answers, frozenset(afr.copies.up), (), withdrawal)
+        try:
+            outcomes = await afr.laggards.gather(answers, frozenset(afr.copies.up), (), withdrawal)
+        except Exception:  # a bug in a child, which may have granted the lock as the others have
+            unsure = {afr.copies.index[each.child] for each in answers.outcomes if each.errno in (0, errno.EIO)}
+            with suppress(Exception):
+                await given(afr, give(afr, sorted(unsure.union(self.asked)), self.call, self.lock, self.domain))
+            raise
         self.outcomes |= {afr.copies.index[outcome.child]: outcome for outcome in outcomes}
 
 
