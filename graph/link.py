@@ -140,13 +140,12 @@ class _Linker:
             self._problem(volume, volume.type, str(error), "check the plugin's entry point")
             return None
         if name in KEEPERS_OF_DATA:
-            why = KEEPERS_OF_DATA[name]
-            self._problem(volume, volume.type, f"type '{name}' is not supported here: {why}", USE_GLUSTERFS)
+            why, hint = KEEPERS_OF_DATA[name], f"{USE_GLUSTERFS}; {OWN_TYPE}"
+            self._problem(volume, volume.type, f"type '{name}' is not supported here: {why}", hint)
             return None
         if name in KNOWN_TO_GLUSTERFS:
-            self._problem(
-                volume, volume.type, f"type '{name}' is known to GlusterFS, not supported here", "leave the volume out"
-            )
+            hint = f"if GlusterFS's type is meant, leave the volume out; {OWN_TYPE}"
+            self._problem(volume, volume.type, f"type '{name}' is known to GlusterFS, not supported here", hint)
             return None
         close = self._like(name)
         hint = f"did you mean '{close}'?" if close else f"volgraph explain lists the types; {OWN_TYPE}"

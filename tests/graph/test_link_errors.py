@@ -137,3 +137,8 @@ def test_an_argument_of_an_init_of_ones_own_is_no_option():
     text = "volume a\n type storage/memory\nend-volume\nvolume b\n type keyed\n option key 9\n subvolumes a\nend-volume"
     with pytest.raises(SpecError, match=r"write `key: int = volgraph\.option\(\.\.\.\)` instead"):
         link(parse(text), types={"keyed": Keyed})
+
+
+@pytest.mark.parametrize("name", ["link-known-to-glusterfs.vol", "link-keeps-the-data.vol"])
+def test_a_type_of_glusterfs_may_be_meant_as_a_plugin(name):
+    assert "--plugin" in problems_of(FOLDER / name).problems[0].hint

@@ -90,3 +90,13 @@ def test_what_is_there_already_is_left_alone(
     assert main(["new", "mine"]) == 1
     assert capsys.readouterr().err == "volgraph: volgraph-mine: File exists\n"
     assert os.listdir(tmp_path / "volgraph-mine") == []
+
+
+@pytest.mark.parametrize("name", ["trash", "read-only", "arbiter"])
+def test_a_new_translator_takes_no_type_of_glusterfs(name, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    assert main(["new", name]) == 0
+    assert f"of the type features/my-{name}" in capsys.readouterr().out
+    monkeypatch.syspath_prepend(tmp_path / f"volgraph-{name}")
+    plugin = f"volgraph_{name.replace('-', '_')}:{name.title().replace('-', '')}"
+    assert main(["check", "--plugin", plugin, f"volgraph-{name}/example.vol"]) == 0

@@ -10,6 +10,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from volgraph.graph.built_in import BUILT_IN
+from volgraph.graph.registry import KEEPERS_OF_DATA, KNOWN_TO_GLUSTERFS
+
 from . import new_program
 from .arguments import Usage, add_command
 
@@ -24,7 +27,7 @@ build-backend = "setuptools.build_meta"
 [project]
 name = "volgraph-{name}"
 version = "0.1"
-description = "A volgraph translator: features/{name}"
+description = "A volgraph translator: {type}"
 readme = "README.md"
 requires-python = ">=3.11"
 dependencies = ["volgraph"]
@@ -34,14 +37,14 @@ test = ["pytest>=8", "volgraph[test]"]
 
 # Here volgraph finds the translator: the type that a spec names, and its class.
 [project.entry-points."volgraph.translators"]
-"features/{name}" = "{module}:{cls}"
+"{type}" = "{module}:{cls}"
 
 [tool.setuptools]
 py-modules = ["{module}"]
 """
 
 MODULE = '''\
-"""The translator features/{name}. It limits the size of files; change it to what you need."""
+"""The translator {type}. It limits the size of files; change it to what you need."""
 
 import errno
 
@@ -56,11 +59,13 @@ class {cls}(Translator):
     """Refuses writes that make a file larger than a limit.
 
     volume {name}
-      type features/{name}
+      type {type}
       option largest 1GB
       subvolumes brick
     end-volume
     """
+
+    type_name = "{type}"
 
     largest: int = option(size(), default=0, help="the size that a file may have; 0: no limit")
 
@@ -116,7 +121,7 @@ volume brick
 end-volume
 
 volume {name}
-  type features/{name}
+  type {type}
   option largest 1GB
   subvolumes brick
 end-volume
@@ -125,12 +130,12 @@ end-volume
 README = """\
 # volgraph-{name}
 
-A translator for volgraph: `features/{name}`.
+A translator for volgraph: `{type}`.
 
 ```sh
 pip install -e '.[test]'
 pytest
-volgraph explain features/{name}
+volgraph explain {type}
 volgraph check example.vol
 ```
 
@@ -174,14 +179,27 @@ def new(args: argparse.Namespace) -> None:
         raise OSError(errno.EEXIST, os.strerror(errno.EEXIST), str(folder)) from error
     for path, text in (new_program.files_of(name) if args.program else files_of(name)).items():
         (folder / path).write_text(text)
-    what = "a program that saves a file" if args.program else f"a translator of the type features/{name}"
+    what = "a program that saves a file" if args.program else f"a translator of the type {type_of(name)}"
+    if not args.program and type_of(name) != f"features/{name}":
+        what += f", as features/{name} is a type of GlusterFS"
     print(f"{folder} has {what}. Next: read {folder}/README.md")
+
+
+def type_of(name: str) -> str:
+    """A name that no spec uses with another meaning. A built-in type would even be used in place of the new one."""
+    plain = f"features/{name}"
+    return f"features/my-{name}" if plain in (*BUILT_IN, *KNOWN_TO_GLUSTERFS, *KEEPERS_OF_DATA) else plain
 
 
 def files_of(name: str) -> dict[str, str]:
     """The texts of the package, by file name."""
     module = "volgraph_" + name.replace("-", "_")
-    words = {"name": name, "module": module, "cls": "".join(part.capitalize() for part in name.split("-"))}
+    words = {
+        "name": name,
+        "type": type_of(name),
+        "module": module,
+        "cls": "".join(part.capitalize() for part in name.split("-")),
+    }
     texts = {
         "pyproject.toml": PYPROJECT,
         f"{module}.py": MODULE,
