@@ -71,6 +71,17 @@ async def told(volume: volgraph.Volume, name: str, state: State) -> None:
             await volume.graph.next_change()
 
 
+async def at_rest(afrs: list[Afr]) -> None:
+    """Directories stay marked for a while, for changes to come. And a healer that looks at them sets marks in the afrs
+    below it, for a moment."""
+    while True:
+        for afr in reversed(afrs):
+            await afr.crawler.rest()
+            await afr.rest()
+        if all(afr.crawler._running is None for afr in afrs):
+            return
+
+
 @pytest.mark.parametrize("anyio_backend", [LIKE_THE_COMMANDS])
 @pytest.mark.parametrize("kind", SHAPES)
 async def test_a_served_brick_is_killed_and_its_tree_heals(kind: str, tmp_path: Path) -> None:
@@ -80,8 +91,7 @@ async def test_a_served_brick_is_killed_and_its_tree_heals(kind: str, tmp_path: 
         bricks = local(tmp_path, shape.bricks) | {lost: remote(lost, server)}
         async with volgraph.open(shape.build(bricks)) as volume:
             await expected.fill(volume)
-            for afr in reversed(volume.graph.find(Afr)):  # directories stay marked for a while, for changes to come
-                await afr.rest()
+            await at_rest(volume.graph.find(Afr))
             assert expected.wrong(shape, tmp_path) == []
             server.kill()
             await told(volume, lost, State.DOWN)
