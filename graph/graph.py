@@ -50,6 +50,14 @@ def children_first(top: Translator) -> list[Translator]:
     return ordered
 
 
+def own_nodes(top: Translator) -> list[Translator]:
+    """As `children_first`, without what stands below a node that `has_other_users`. That is the business of a GlusterFS
+    cluster, and may be another thing tomorrow."""
+    nodes = children_first(top)
+    theirs = {each for node in nodes if node.has_other_users for each in children_first(node) if each is not node}
+    return [node for node in nodes if node not in theirs]
+
+
 def copies_below(node: Translator) -> list[Translator]:
     """The nodes below the lowest clusters: each holds one copy, or one part, of the volume."""
     parts = [part for below in node.below for part in copies_below(below)]

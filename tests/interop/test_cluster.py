@@ -421,3 +421,26 @@ def test_a_local_copy_of_a_volume_of_one_brick_gets_what_it_has_missed(cluster: 
     assert main(["heal", spec]) == 0
     assert (tmp_path / "local/changed").read_bytes() == b"new"
     assert not (tmp_path / "local/removed").exists()
+
+
+def test_a_mirror_knows_a_volume_and_what_was_missed_after_it_has_moved_to_another_brick(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """GlusterFS takes no `trusted.afr.*` of a file along, and no attribute of a directory."""
+    volume = cluster.volume("moving", bricks=1)
+    spec = mirrored_with_a_directory(volume, tmp_path)
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/changed", b"old")
+    (tmp_path / "local").rename(tmp_path / "away")
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/changed", b"new")
+        vol.write_bytes("/made", b"new")
+    (tmp_path / "away").rename(tmp_path / "local")
+    old, new = (f"{cluster.host}:{folder}" for folder in (volume.bricks[0], volume.bricks[0].with_name("moving1")))
+    cluster.gluster("volume", "add-brick", "moving", new, "force")
+    cluster.gluster("volume", "remove-brick", "moving", old, "start")
+    wait_until(lambda: "completed" in cluster.gluster("volume", "remove-brick", "moving", old, "status"), "moved", 60)
+    cluster.gluster("volume", "remove-brick", "moving", old, "commit")
+
+    assert main(["heal", spec]) == 0
+    assert [(tmp_path / "local" / name).read_bytes() for name in ("changed", "made")] == [b"new", b"new"]

@@ -25,5 +25,6 @@ where GlusterFS or a stack of mirrors needs a translation
     appending            its bricks append only through an fd that was opened for it
     bricks_keys          the xattrs of its bricks, which they show for an open file alone
     changed_names        which names of a directory a copy has missed
+    mirror_keys          a GlusterFS volume that is one copy of a mirror
     nested_mirrors       a served mirror that is one copy of a client's own mirror
 """

@@ -41,6 +41,7 @@ from .calls import Calls
 from .client import Client
 from .exchange import Exchange
 from .glusterd_spec import complete, refuse_local_types
+from .mirror_keys import for_bricks, for_mirror
 from .wire import handshake
 from .wire.xdr import Reader
 
@@ -115,6 +116,12 @@ class SpecWatch(Exchange):
         if self._read_only and name in CHANGING_FOPS:
             raise OSError(errno.EROFS, self._read_only)
 
+    async def _through(self, name: str, args: Any, kwargs: Any) -> Any:
+        args = [for_bricks(name, each) for each in args]
+        reply = await super()._through(name, args, {key: for_bricks(name, each) for key, each in kwargs.items()})
+        for_mirror(reply)
+        return reply
+
     async def getxattr(self, call: Call, loc: Loc, name: str | None) -> Xattrs:
         """The bricks index only the marks of the volume itself. A mirror above would find none of its own there, and
         take that for a sign that all is healed."""
@@ -134,6 +141,8 @@ class SpecWatch(Exchange):
                     await self._listen(host, patience)
                     break
                 except (OSError, ProtocolError) as error:
+                    if isinstance(error, FileNotFoundError):
+                        error.strerror = f"it has no volume {self.volfile_id}; `gluster volume list` shows those it has"
                     errors.append(f"{host}: {getattr(error, 'strerror', None) or str(error) or 'no answer'}")
             else:
                 self._stay_down(f"no glusterd tells which bricks {self.volfile_id} has now ({'; '.join(errors)})")

@@ -6,7 +6,8 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any, TypeAlias
 
-from volgraph.graph import Translator, children_first
+from volgraph.graph import Translator
+from volgraph.graph.graph import own_nodes
 from volgraph.graph.render import options_set
 
 from .asking import read
@@ -19,6 +20,8 @@ Description: TypeAlias = Sequence[Mapping[str, Any]]
 
 NOT_COMPARED = frozenset(("self-heal-daemon",))
 """Options that say what a program does beside its work, and nothing of the volume."""
+OF_THE_CLUSTER = frozenset(("bricks",))
+"""Options that follow a GlusterFS cluster when it changes, as the nodes below do."""
 
 
 def volume_of(top: Translator) -> Translator:
@@ -31,11 +34,12 @@ def volume_of(top: Translator) -> Translator:
 
 
 def described(top: Translator) -> Description:
-    return [_node(node) for node in children_first(top)]
+    return [_node(node) for node in own_nodes(top)]
 
 
 def _node(node: Translator) -> Mapping[str, Any]:
     left_out = NOT_COMPARED | {each.key for each in plugin_options(type(node))}
+    left_out |= OF_THE_CLUSTER if node.has_other_users else frozenset()
     options = {key: value for key, value in options_set(node).items() if key not in left_out}
     directory = options.pop(FOLDER_KEY, None)
     return {
@@ -45,7 +49,7 @@ def _node(node: Translator) -> Mapping[str, Any]:
         "options": options,
         "settings": {name: setting.digest for name, setting in settings_of(node).items()},
         "folder": None if directory is None else _folder(str(directory)),
-        "below": [child.name for child in node.below],
+        "below": [] if node.has_other_users else [child.name for child in node.below],
     }
 
 

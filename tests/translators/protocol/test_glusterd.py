@@ -12,8 +12,9 @@ import pytest
 import volgraph
 from tests.translators.protocol.authority import Authority
 from tests.translators.protocol.simulated import both_backends
+from volgraph.attaching.description import described, difference
 from volgraph.fetching import fetched
-from volgraph.graph import Buffer, Graph, Seams, State, link
+from volgraph.graph import Buffer, Call, Graph, Loc, Seams, State, XattropKind, link
 from volgraph.graph.network import Connection
 from volgraph.health import health_of
 from volgraph.opening import Opened
@@ -21,6 +22,7 @@ from volgraph.testing.time.loop import run
 from volgraph.testing.time.network import SimNetwork
 from volgraph.testing.time.seams import simulated
 from volgraph.translators import Afr, Client, Memory, ReadOnly, Server
+from volgraph.translators.cluster.afr.changelog import Kind
 from volgraph.translators.protocol.spec_watch import bricks_of
 from volgraph.translators.protocol.wire import dicts, handshake, rpc
 from volgraph.translators.protocol.wire.handshake import Program
@@ -229,6 +231,7 @@ class Cluster:
     def __init__(self) -> None:
         self.network, self.specs = SimNetwork(1), {b"photos": mirror_of(0, 1)}
         self.heard: list[Glusterd] = []
+        self.seams = Seams(network=self.network.at("client"))
         self.bricks = [Memory(f"brick{number}") for number in range(3)]
 
     @asynccontextmanager
@@ -257,9 +260,8 @@ class Cluster:
 
     async def saved(self) -> Callable[..., Opened]:
         """Opens the spec as it is now."""
-        seams = Seams(network=self.network.at("client"))
-        text = (await fetched("gluster://server/photos", 5, seams=seams)).to_vol()
-        return lambda edit=str: volgraph.open(edit(text), seams=seams)
+        text = (await fetched("gluster://server/photos", 5, seams=self.seams)).to_vol()
+        return lambda edit=str: volgraph.open(edit(text), seams=self.seams)
 
     def names(self, number: int) -> set[str]:
         return {path.strip("/") for path in self.bricks[number].image()} - {""}
@@ -336,7 +338,9 @@ def test_if_the_server_of_a_saved_spec_is_gone_those_of_the_bricks_are_asked(bac
             async with opened(from_other_server) as volume:
                 assert len(volume.graph.find(Client)) == 3
             del cluster.specs[b"photos"]
-            with pytest.raises(OSError, match=r"no glusterd tells which bricks photos has now \(gone: .*; server: "):
+            with pytest.raises(
+                OSError, match=r"no glusterd tells which bricks photos has now \(gone: .*; server: it has no volume"
+            ):
                 async with opened(from_other_server):
                     pass
 
@@ -375,6 +379,38 @@ def test_a_mirror_does_not_undo_in_silence_what_other_users_of_a_cluster_have_do
 
                 report = await mirror.heal(verify=True)
                 assert [each.path for item in report.items for each in item.came_back] == [b"removed"]
+
+    on_simulated_time(test, backend)
+
+
+def test_a_mirror_heals_a_file_that_another_user_has_made_once_it_has_written_to_it(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1), cluster.opened() as other:
+            opened = await cluster.saved()
+            async with opened(lambda text: text + LOCAL_COPY) as mirror:
+                await other.mkdir("/d")
+                await other.write_bytes("/d/f", b"1")
+                await anyio.sleep(60)
+                afr, file = mirror.graph.top, Loc(cluster.bricks[0].image()["/d/f"].gfid)
+                missed = afr.copies.keys.owed([0], [Kind.DATA])
+                await afr.children[1].xattrop(Call(pid=-1), file, XattropKind.ADD_ARRAY, missed)
+
+                assert (await mirror.heal()).clean
+                assert afr.children[0].image()["/d/f"].content == b"1"
+
+    on_simulated_time(test, backend)
+
+
+def test_programs_have_the_same_volume_though_one_has_followed_a_change_of_the_cluster(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1, 2):
+            text = (await fetched("gluster://server/photos", 5, seams=cluster.seams)).to_vol()
+            cluster.specs[b"photos"] = mirror_of(0, 1, 2)
+            async with volgraph.open(text, seams=cluster.seams) as volume:
+                there = described(volume.graph.top)
+        assert difference(described(link(parse(text)).top), there) == ""
+        other = text.replace("volfile-id photos", "volfile-id music")
+        assert "volfile-id photos there" in difference(described(link(parse(other)).top), there)
 
     on_simulated_time(test, backend)
 

@@ -19,6 +19,7 @@ from volgraph.graph import (
     ObjectsChanged,
     ParentDown,
     State,
+    children_first,
     fail,
 )
 
@@ -97,7 +98,7 @@ class Assembly(ReplicaSet):
         self.known = KnownChildren(self, milestones, self.take_part)
         self.filling = self.known.filling
         self.healer = self.crawler = Crawler(self)
-        if self.name in [node.name for node in self.afrs_below]:
+        if self.name in [node.name for node in children_first(self)[:-1] if isinstance(node, ReplicaSet)]:
             raise fail(errno.EINVAL, f"{self.name}: an afr below it has the same name, and would share its locks")
 
     def _keys(self) -> Keys:

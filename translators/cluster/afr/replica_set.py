@@ -11,7 +11,7 @@ import attrs
 
 from volgraph.graph import Gfid, ReplyFuture, Translator, children_first
 from volgraph.graph.chains import Chaining
-from volgraph.graph.graph import reached_only_through
+from volgraph.graph.graph import own_nodes, reached_only_through
 
 from .changelog import Counters
 from .children.behind import Behind
@@ -109,8 +109,9 @@ class ReplicaSet(AfrSettings):
 
     @property
     def afrs_below(self) -> list[ReplicaSet]:
-        """The afrs below this one in the same graph, the lowest first."""
-        return [node for node in children_first(self) if isinstance(node, ReplicaSet) and node is not self]
+        """The afrs below this one in the same graph, the lowest first. Those of a GlusterFS cluster are not among
+        them: there the marks of this one have other names."""
+        return [node for node in own_nodes(self) if isinstance(node, ReplicaSet) and node is not self]
 
     @property
     def below_another(self) -> bool:

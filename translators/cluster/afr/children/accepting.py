@@ -87,7 +87,7 @@ async def accept(afr: ReplicaSet, known: KnownChildren, name: str, join: bool = 
             members.append(child)
         ids, before = {copy: identity.at(copy) for copy in members}, identity.at(child)
         if not went_back:  # else the id is right, and tells the next time, too, whose older state it is
-            ids[child] = known.new_id()
+            ids[child] = known.new_id(child)
         predecessors = packed([known.predecessors.get(other, ()) for other in sorted(others)], before, ids.values())
         copies = packed_keys([afr.copies.keys.pending[copy] for copy in members])
         milestones = dict(zip(members, milestone_keys(afr.name, len(members)), strict=True))

@@ -48,7 +48,7 @@ from volgraph.translators.storage.heal_index import COUNT_KEY, COUNT_VALUE
 from ..changelog import milestone_keys
 from ..replica_set import ReplicaSet
 from .filling import Filling
-from .identities import ID_BYTES, NO_ID, Admission, Identity, admit, agreeing
+from .identities import CREATE, ID_BYTES, NO_ID, Admission, Identity, admit, agreeing
 from .left_out import Places, known_keys, packed, unpacked
 from .milestones import Milestones
 from .new_copies import questions
@@ -65,6 +65,8 @@ RETRY_SECONDS = 3.0
 """How often children are asked again that are up and do not take part."""
 QUIET_SECONDS = 10.0
 """How long `quiet` waits for a child that does not answer."""
+VOLUME_ID_KEY = "trusted.glusterfs.volume-id"
+"""On the root of each brick of a GlusterFS volume."""
 
 Conversation: TypeAlias = Generator[Awaitable[Any], Any, None]
 """Fops that are sent to one child, each after the answer to the one before. The generator yields what a fop returned,
@@ -107,6 +109,8 @@ class KnownChildren:
         self._admission = Admission(frozenset())
         self._new_ids: tuple[bytes, ...] = ()
         """The ids that this client proposes at first use."""
+        self._volume_ids: dict[int, bytes] = {}
+        """By child that is a GlusterFS volume, the id that glusterd has given it."""
         self._places = Places()
         """Where the copies stood in the lists on the roots when this program started."""
         self._keys_of_spec = afr.copies.keys.pending
@@ -253,6 +257,8 @@ class KnownChildren:
         identity_size = ID_BYTES * (len(self._afr.children) + 1)
         asked: dict[str, Any] = {self.key: identity_size, keys.copies: 1, keys.filling: 1, COUNT_KEY: COUNT_VALUE}
         asked |= {keys.replaced: ID_BYTES * KEPT_MAX, **self._milestones.asked}
+        if child in self._afr.choice.shared:
+            asked[VOLUME_ID_KEY] = ID_BYTES
         call = Call(pid=INTERNAL_PID, xdata=asked)
         moment = self._milestones.moment
         xdata: Xdata | None = None
@@ -327,6 +333,8 @@ class KnownChildren:
         """Take over a child's answer, and decide again if it says anything new."""
         self.heard.add(child)
         self.blaming[child] = bool(xdata.get(COUNT_KEY))
+        if isinstance(volume_id := xdata.get(VOLUME_ID_KEY), bytes) and len(volume_id) == ID_BYTES:
+            self._volume_ids[child] = volume_id
         news = self._afr.suspects.learn(child, bool(xdata.get(SUSPECT_KEY)))
         news = self._confirm(child) or news
         if self.checking:
@@ -384,7 +392,9 @@ class KnownChildren:
         else:
             names = [child.name for child in afr.children]
             if not self._new_ids and not any(self.identities.values()):
-                self._new_ids = tuple(self.new_id() for _ in names)
+                self._new_ids = tuple(afr.seams.new_gfid() for _ in names)
+            if self._new_ids:  # a GlusterFS volume has its own, which it may have told only now
+                self._new_ids = tuple(self._volume_ids.get(child, own) for child, own in enumerate(self._new_ids))
             # Not again while this client runs: if all disks are unmounted, the empty mount points are no new mirror.
             new_ids = () if self._milestones.know_a_copy else self._new_ids
             serving = afr.copies.up if afr.state is State.UP else ()
@@ -402,6 +412,18 @@ class KnownChildren:
         if admission.write is not None and self.settled:
             self.began_new = True
             self._go_on(self._write_identity(*admission.write))
+        elif self.settled and (lost := self._lost_identity()) is not None:
+            self._go_on(self._write_identity(*lost, CREATE))
+
+    def _lost_identity(self) -> tuple[int, Identity] | None:
+        """A GlusterFS volume loses the attributes of its root when it moves to other bricks. Its id here is the one
+        that glusterd has given it. So the other copies still know it, and it gets its identity back."""
+        for child, volume_id in self._volume_ids.items():
+            if self.checking and child in self.identities and self.identities[child] is None:
+                for other in filter(None, map(self.identities.get, sorted(self.admitted))):
+                    if other.at(child) == volume_id:
+                        return child, Identity(volume_id, other.everyone)
+        return None
 
     def _waits_for_others(self) -> bool:
         """At the start every child is heard before any takes part. Otherwise the fastest would win: the disk of another
@@ -522,8 +544,12 @@ class KnownChildren:
         self._unconfirmed.pop(child, None)
         self._confirm(child)
 
-    def new_id(self) -> bytes:
-        return self._afr.seams.new_gfid()
+    def new_id(self, child: int) -> bytes:
+        """A GlusterFS volume gets its own id, unless that was in use here before."""
+        used = {each for ids in self.predecessors.values() for each in ids}
+        used.update(each for identity in filter(None, self.identities.values()) for each in identity.everyone)
+        volume_id = self._volume_ids.get(child)
+        return self._afr.seams.new_gfid() if volume_id is None or volume_id in used else volume_id
 
     # --- which copies there are --------------------------------------------------------------------------------------
 

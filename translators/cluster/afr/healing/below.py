@@ -25,7 +25,8 @@ from collections.abc import Sequence
 
 import attrs
 
-from volgraph.graph import Gfid, children_first
+from volgraph.graph import Gfid
+from volgraph.graph.graph import own_nodes
 from volgraph.graph.lazy_attrs import define
 
 from ..changelog import COUNTERS, NONE, Kind, Record, packed, unpacked
@@ -70,7 +71,7 @@ async def overrule(healing: Healing) -> None:
 
 def _afrs_by_child(afr: ReplicaSet) -> list[tuple[int, ReplicaSet]]:
     """All afrs below each child, with the index of that child; the lowest first."""
-    nodes = [(child, node) for child, top in enumerate(afr.children) for node in children_first(top)]
+    nodes = [(child, node) for child, top in enumerate(afr.children) for node in own_nodes(top)]
     return [(child, node) for child, node in nodes if isinstance(node, ReplicaSet)]
 
 

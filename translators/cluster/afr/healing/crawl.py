@@ -488,6 +488,8 @@ class Crawler:
         while run.waiting and not run.hindered and len(up) == len(self.afr.children):
             gfids = without_place(run)
             homes = await homes_of(self.afr, run, product(up, sorted(gfids)))
+            # On a copy that has other users, no mark need lead to the directory of what another copy lacks.
+            homes |= await homes_of(self.afr, run, product(sorted(self.afr.choice.shared), sorted(run.waiting)))
             if homes <= run.suspicious and not await choose_leaders(self.afr, run, gfids):
                 return
             run.suspicious |= homes

@@ -87,7 +87,8 @@ Ask = Callable[[SmallFile, Answers[Any]], object]
 def can_heal_many(afr: ReplicaSet, run: Run) -> bool:
     """May small files be healed in batches? Not if a copy is away or suspect, nor if all copies are compared."""
     doubtful = run.thorough or run.resolving or afr.suspects.children or afr.suspects.being_refilled
-    return not doubtful and len(afr.copies.up) == len(afr.children) and not afr.afrs_below
+    plain = not afr.afrs_below and not afr.choice.shared
+    return not doubtful and len(afr.copies.up) == len(afr.children) and plain
 
 
 async def heal_many(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tuple[list[Healing], list[Gfid]]:
