@@ -4,12 +4,13 @@ import errno
 import os
 import stat
 from contextlib import suppress
+from typing import Any
 
 import pytest
 
 from tests.translators.cluster.distribute_bench import Bench, distributed
 from tests.translators.cluster.unify_bench import error_of
-from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, NewAttributes
+from volgraph.graph import ROOT_GFID, Call, Fd, Flock, Gfid, Loc, LockCommand, LockType, NewAttributes
 from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY
 
 pytestmark = pytest.mark.anyio
@@ -170,3 +171,167 @@ async def test_a_file_that_has_the_mode_of_a_link_file_is_none() -> None:
             assert bytes((await bench.top.readv(bench.call, fd, 99, 0)).data) == TEXT
             assert (await bench.top.fstat(bench.call, fd)).iatt.mode & 0o7777 == mode
         assert len(await bench.entries()) == 3
+
+
+# --- the place that a client remembers is outdated -------------------------------------------------------------------
+
+LEFT = ["6 emptied", "7 gone"]
+WHOLE = Flock(LockType.WRITE, 0, 0, owner=b"ours")
+OTHER = Call(pid=7, lk_owner=b"theirs")
+THEIRS = Flock(LockType.WRITE, 0, 0, owner=b"theirs")
+
+
+async def opened_by_gfid(bench: Bench, gfid: Gfid, flags: int = os.O_RDWR, call: Call | None = None) -> Fd:
+    """As a mount opens a file whose name the kernel knows."""
+    fd = Fd(gfid, flags)
+    await bench.top.open(call or bench.call, Loc(gfid), flags, fd)
+    return fd
+
+
+async def text_of(bench: Bench, fd: Fd) -> bytes:
+    return bytes((await bench.top.readv(bench.call, fd, 99, 0)).data)
+
+
+async def move_back(bench: Bench, name: str, gfid: Gfid, text: bytes) -> None:
+    await put(bench, 0, name, gfid, (0o644, "", text))
+    await put(bench, 1, name, gfid, (0o1000, "c0", b""))
+
+
+async def move_away(bench: Bench, name: str, gfid: Gfid) -> None:
+    for state in LEFT:
+        await move(bench, name, gfid, state)
+
+
+@pytest.mark.parametrize("uid", [0, 1000])
+@pytest.mark.parametrize("state", STATES)
+async def test_a_file_is_opened_where_it_is_now(state: str, uid: int) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        await move(bench, name, gfid, state)
+        assert await text_of(bench, await opened_by_gfid(bench, gfid, os.O_RDONLY, Call(uid=uid, gid=uid))) == TEXT
+
+
+@pytest.mark.parametrize("fop", ["open", "create"])
+@pytest.mark.parametrize("state", list(STATES)[3:])
+async def test_an_open_empties_the_file_where_it_will_be(state: str, fop: str) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        await move(bench, name, gfid, state)
+        flags = os.O_RDWR | os.O_TRUNC
+        if fop == "open":
+            await opened_by_gfid(bench, gfid, flags)
+        else:
+            loc = Loc(parent=ROOT_GFID, name=name.encode())
+            await bench.top.create(bench.call, loc, flags | os.O_CREAT, 0o644, 0, Fd(gfid, flags))
+        assert contents(bench, 1, name) == b""
+
+
+async def test_a_write_reaches_a_file_whose_move_ends_just_then() -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await move(bench, name, gfid, "5 complete")
+        gate = bench.gates[0]
+
+        async def writev(*args: Any) -> Any:
+            reply = await gate.child.writev(*args)
+            await move(bench, name, gfid, "6 emptied")
+            return reply
+
+        gate.writev = writev
+        await bench.top.writev(bench.call, held, b"THE", 0)
+        assert await bench.read(name) == b"THE whole text"
+
+
+async def test_a_write_reaches_a_complete_copy_that_was_looked_up() -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await move(bench, name, gfid, "5 complete")
+        await bench.find(name)
+        await bench.top.writev(bench.call, held, b"THE", 0)
+        assert [contents(bench, child, name) for child in (0, 1)] == [b"THE whole text"] * 2
+
+
+async def test_a_read_of_the_old_link_file_counts_for_nothing_when_another_call_has_found_the_file() -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await move_away(bench, name, gfid)
+        await move_back(bench, name, gfid, b"newer")
+        gate = bench.gates[0]
+
+        async def readv(*args: Any) -> Any:
+            reply = await gate.child.readv(*args)
+            await bench.top.fstat(bench.call, held)
+            return reply
+
+        gate.readv = readv
+        assert await text_of(bench, held) == b"newer"
+
+
+async def test_an_open_file_that_has_moved_and_was_removed_is_not_taken_for_empty() -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await move_away(bench, name, gfid)
+        await bench.unlink(name)
+        assert await error_of(text_of(bench, held)) == errno.ESTALE
+        assert await error_of(bench.top.writev(bench.call, held, b"lost", 0)) == errno.ESTALE
+
+
+@pytest.mark.parametrize("followed", [True, False])
+async def test_an_open_file_is_found_when_it_has_come_back(followed: bool) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await move_away(bench, name, gfid)
+        if followed:
+            assert await text_of(bench, held) == TEXT
+        await move_back(bench, name, gfid, b"newer")
+        assert await text_of(bench, held) == b"newer"
+        await bench.top.writev(bench.call, held, b"N", 0)
+        assert await bench.read(name) == b"Newer"
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+@pytest.mark.parametrize("state", LEFT)
+async def test_a_lock_is_taken_where_the_file_is_now(state: str, is_open: bool) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await move(bench, name, gfid, state)
+        await bench.top.lk(bench.call, held if is_open else Fd(gfid, os.O_RDWR), LockCommand.SET, WHOLE)
+        theirs = await bench.open(name)
+        assert await error_of(bench.top.lk(OTHER, theirs, LockCommand.SET, THEIRS)) == errno.EAGAIN
+
+
+async def test_a_lock_is_given_back_where_it_was_taken() -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await bench.top.lk(bench.call, held, LockCommand.SET, WHOLE)
+        await move(bench, name, gfid, "6 emptied")
+        assert await text_of(bench, held) == TEXT
+        await bench.top.lk(bench.call, held, LockCommand.SET, Flock(LockType.UNLOCK, 0, 0, owner=b"ours"))
+        await bench.gates[0].lk(OTHER, Fd(gfid, os.O_RDWR), LockCommand.SET, THEIRS)
+
+
+async def test_an_inner_lock_follows_a_file_that_has_left() -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        await move_away(bench, name, gfid)
+        await bench.top.inodelk(bench.call, "a", Loc(gfid), LockCommand.SET, WHOLE)
+        with pytest.raises(BlockingIOError):
+            await bench.gates[1].inodelk(OTHER, "a", Loc(gfid), LockCommand.SET, THEIRS)
+
+
+@pytest.mark.parametrize("state", LEFT)
+async def test_a_file_that_has_left_is_renamed(state: str) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        await move(bench, name, gfid, state)
+        new = Loc(parent=ROOT_GFID, name=b"rotated")
+        assert await error_of(bench.top.lookup(bench.call, new)) == errno.ENOENT
+        await bench.top.rename(bench.call, Loc(gfid, ROOT_GFID, name.encode()), new)
+        assert await bench.read("rotated") == TEXT

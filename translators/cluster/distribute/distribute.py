@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import re
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, ClassVar, TypeVar
@@ -61,11 +62,22 @@ from .along_a_way import lookup_along
 from .children import OWN_PREFIX, Children
 from .copies import ABSENT
 from .directories import child_that_counts
-from .finding import find, place_of
+from .finding import find, found_by_gfid, place_of
 from .listing import Listing
 from .name_hash import RSYNC_NAMES
 from .room import Room
-from .using import change_file, opened, place_of_fd, places_of_fd, reader, set_attributes, use_file, write
+from .using import (
+    change_file,
+    lock_file,
+    open_file,
+    places_of_fd,
+    reader,
+    set_attributes,
+    settled,
+    use_file,
+    wherever,
+    write,
+)
 
 R = TypeVar("R")
 
@@ -273,12 +285,14 @@ class Distribute(Translator):
     # --- fops: contents ----------------------------------------------------------------------------------------------
 
     async def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> Acknowledged:
-        place = await place_of(self.dht, call, loc.gfid)
+        if flags & os.O_TRUNC:
+            found = await found_by_gfid(self.dht, call, loc.gfid)
+            place, copied_to = found.place, found.copied_to
+        else:
+            place, copied_to = await place_of(self.dht, call, loc.gfid), None
         if place is None:
             return await (await child_that_counts(self.dht, loc.gfid)).open(call, Loc(loc.gfid), flags, fd)
-        reply = await place.open(call, Loc(loc.gfid), flags, fd)
-        opened(self.dht, fd, flags, place)
-        return reply
+        return await open_file(self.dht, call, loc.gfid, flags, fd, place, copied_to)
 
     async def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Data:
         return await use_file(self.dht, call, fd, lambda child, call: child.readv(call, fd, size, offset, flags))
@@ -305,23 +319,18 @@ class Distribute(Translator):
     def zerofill(self, call: Call, fd: Fd, offset: int, length: int) -> Awaitable[Changed]:
         return self._write(call, fd, lambda child, call: child.zerofill(call, fd, offset, length))
 
-    async def _settled(self, call: Call, fd: Fd) -> Translator:
-        """Where an open file is now, for fops whose replies would not tell that it has moved."""
-        await use_file(self.dht, call.with_xdata(None), fd, lambda child, call: child.fstat(call, fd))
-        return place_of_fd(self.dht, fd)
-
     async def seek(self, call: Call, fd: Fd, offset: int, what: int) -> Sought:
-        return await (await self._settled(call, fd)).seek(call, fd, offset, what)
+        return await (await settled(self.dht, call, fd)).seek(call, fd, offset, what)
 
     async def rchecksum(self, call: Call, fd: Fd, offset: int, length: int) -> Checksums:
-        return await (await self._settled(call, fd)).rchecksum(call, fd, offset, length)
+        return await (await settled(self.dht, call, fd)).rchecksum(call, fd, offset, length)
 
     async def copy_file_range(
         self, call: Call, fd_in: Fd, offset_in: int, fd_out: Fd, offset_out: int, length: int, flags: int = 0
     ) -> Copied:
         """EXDEV between files on different children, and for a file on the move: the caller copies by reading and
         writing."""
-        source, target = await self._settled(call, fd_in), await self._settled(call, fd_out)
+        source, target = await settled(self.dht, call, fd_in), await settled(self.dht, call, fd_out)
         if source is not target or (await find(self.dht, call.with_xdata(None), Loc(fd_out.gfid))).copied_to:
             raise fail(errno.EXDEV, f"{self.name}: the files are on different children")
         return await source.copy_file_range(call, fd_in, offset_in, fd_out, offset_out, length, flags)
@@ -371,7 +380,7 @@ class Distribute(Translator):
         _refuse_read(name)
         if await self._is_dir(call, fd.gfid):
             return await self.getxattr(call, Loc(fd.gfid), name)
-        return _without_own(await (await self._settled(call, fd)).fgetxattr(call, fd, name))
+        return _without_own(await (await settled(self.dht, call, fd)).fgetxattr(call, fd, name))
 
     async def setxattr(self, call: Call, loc: Loc, values: Mapping[str, bytes], flags: int = 0) -> Acknowledged:
         _refuse_write(values)
@@ -427,16 +436,21 @@ class Distribute(Translator):
 
     # --- fops: locks -------------------------------------------------------------------------------------------------
 
-    async def _holder(self, call: Call, gfid: Gfid) -> Translator:
-        """The child that has the locks of an object."""
-        return await place_of(self.dht, call, gfid) or await child_that_counts(self.dht, gfid)
+    async def _at_holder(self, call: Call, at: Loc, wind: Callable[[Translator], Awaitable[R]]) -> R:
+        """Call a fop on the child that has the locks of an object."""
+        place = await place_of(self.dht, call, at.gfid)
+        if place is None:
+            return await wind(await child_that_counts(self.dht, at.gfid))
+        return (await wherever(self.dht, at, place, wind))[1]
 
     async def lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Locked:
-        return await place_of_fd(self.dht, fd, await self._holder(call, fd.gfid)).lk(call, fd, command, flock)
+        if (fd.slots.get(self) is None and await self._is_dir(call, fd.gfid)) or fd.is_dir:
+            return await (await child_that_counts(self.dht, fd.gfid)).lk(call, fd, command, flock)
+        return await lock_file(self.dht, call, fd, command, flock)
 
     async def inodelk(self, call: Call, domain: str, loc: Loc, command: LockCommand, flock: Flock) -> Acknowledged:
-        child = await self._holder(call, loc.gfid)
-        return await child.inodelk(call, domain, Loc(loc.gfid), command, flock)
+        at = Loc(loc.gfid)
+        return await self._at_holder(call, at, lambda child: child.inodelk(call, domain, at, command, flock))
 
     async def finodelk(self, call: Call, domain: str, fd: Fd, command: LockCommand, flock: Flock) -> Acknowledged:
         return await self.inodelk(call, domain, Loc(fd.gfid), command, flock)
@@ -444,8 +458,8 @@ class Distribute(Translator):
     async def entrylk(
         self, call: Call, domain: str, loc: Loc, name: bytes | None, command: EntryLockCommand, type: LockType
     ) -> Acknowledged:
-        child = await self._holder(call, loc.gfid)
-        return await child.entrylk(call, domain, Loc(loc.gfid), name, command, type)
+        at = Loc(loc.gfid)
+        return await self._at_holder(call, at, lambda child: child.entrylk(call, domain, at, name, command, type))
 
     async def fentrylk(
         self, call: Call, domain: str, fd: Fd, name: bytes | None, command: EntryLockCommand, type: LockType

@@ -38,7 +38,11 @@ async def _rename(children: Children, call: Call, old: Loc, new: Loc) -> Renamed
         await layout_of(children, loc.parent)  # ENOTDIR comes before what is wrong with the names
     known, is_free = children.known.known(old.gfid), children.was_free(new)
     if known is not None and known.place is not None and is_free:
-        return await _rename_file(children, call, old, new, known.place, old.gfid, None)
+        try:
+            return await _rename_file(children, call, old, new, known.place, old.gfid, None)
+        except OSError as error:
+            if error.errno not in ABSENT:  # otherwise the file may have left that child, and is looked for
+                raise
     found, stands = await _find_both(children, plain, old, new)
     if stands is not None:
         if stands.gfid == found.gfid:  # two names of one file, or one name twice

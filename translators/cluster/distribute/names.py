@@ -18,7 +18,7 @@ from .layouts import LAYOUT_KEY, MADE
 from .linking import remove_link, with_link
 from .locking import locked, name_locks
 from .mending import settle_layout
-from .using import opened
+from .using import open_file, opened
 
 ATTEMPTS_MAX = 4
 """How often a name is tried that other clients make and remove at the same time."""
@@ -71,8 +71,7 @@ async def _open_found(children: Children, call: Call, found: Found, flags: int, 
         raise fail(errno.EEXIST)
     if found.place is None:
         raise fail(errno.EISDIR)
-    await found.place.open(call.with_xdata(None), Loc(found.gfid), flags & ~(os.O_CREAT | os.O_EXCL), fd)
-    opened(children, fd, flags, found.place)
+    await open_file(children, call.with_xdata(None), found.gfid, flags & ~os.O_CREAT, fd, found.place, found.copied_to)
     iatt = found.iatt.replaced(size=0, blocks=0) if flags & os.O_TRUNC else found.iatt
     return Made(iatt, found.answer.postparent, found.answer.postparent)
 

@@ -3,6 +3,9 @@
 GlusterFS moves files to other children while clients use them (see link_files.py). The mode in a reply tells: the
 file is a link file by now, so the call is repeated where the file went; or it is being copied, so a change is
 repeated there. An open file is opened there, too.
+
+While any client has the file open at its old place, the link file stays there without a name. A brick of GlusterFS
+then answers ENOENT to calls by gfid, but serves each fd with what was written to the link file.
 """
 
 from __future__ import annotations
@@ -10,17 +13,36 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import attrs
 
-from volgraph.graph import Buffer, Call, Changed, Fd, Gfid, Iatt, Loc, NewAttributes, State, Translator, Written, fail
+from volgraph.graph import (
+    Acknowledged,
+    Buffer,
+    Call,
+    Changed,
+    Fd,
+    Flock,
+    Gfid,
+    Iatt,
+    Loc,
+    LockCommand,
+    Locked,
+    LockType,
+    NewAttributes,
+    State,
+    Translator,
+    Written,
+    fail,
+)
 from volgraph.graph.in_full import write_in_full
 from volgraph.graph.lazy_attrs import define
 
 from .children import Children, by_system
 from .finding import Found, found_by_gfid, place_of
-from .link_files import COPIED_MODE, looks_copied, looks_like_a_link, without_copied_mode
+from .link_files import COPIED_MODE, LINKTO_KEY, looks_copied, looks_like_a_link, without_copied_mode
 
 R = TypeVar("R")
 Wind = Callable[[Translator, Call], Awaitable[R]]
@@ -39,6 +61,9 @@ PROTECT_KEY = "trusted.glusterfs.protect.writes"
 """With this key a write on the new copy ends the copying, if that would overwrite the new bytes with old ones.
 GlusterFS then lets the file stay where it was."""
 
+TRUSTED_SECONDS = 1.0
+"""So long the locks of an open file are taken where it was seen, without another question."""
+
 WITH_ATTRIBUTES = ("iatt", "post", "pre")
 
 
@@ -50,10 +75,47 @@ class Opened:
     """The child that has the file, as far as is known."""
     flags: int
     on: set[Translator]
+    left: tuple[Translator, ...] = ()
+    """Those on which it stands for a link file. If the file comes back to one, it is another file on that disk."""
+    trusted_until: float = 0.0
+
+    def leave(self, child: Translator) -> None:
+        if child not in self.left:
+            self.left += (child,)
 
 
 def opened(children: Children, fd: Fd, flags: int, place: Translator) -> None:
     fd.slots[children.node] = Opened(place, flags, {place})
+
+
+async def open_file(
+    children: Children, call: Call, gfid: Gfid, flags: int, fd: Fd, place: Translator, copied_to: Translator | None
+) -> Acknowledged:
+    """`place`: where the file was seen last. For O_TRUNC that must be just now: it would empty a link file as well."""
+    at = Loc(gfid)
+    place, reply = await wherever(children, at, place, lambda child: child.open(call, at, flags, fd))
+    if copied_to is not None and flags & os.O_TRUNC and flags & os.O_ACCMODE != os.O_RDONLY:
+        try:
+            await _repeat(children, call, at, copied_to, lambda child, call: child.truncate(call, at, 0))
+        except BaseException:
+            place.release(fd)
+            raise
+    opened(children, fd, flags, place)
+    return reply
+
+
+async def wherever(
+    children: Children, at: Loc, place: Translator, wind: Callable[[Translator], Awaitable[R]]
+) -> tuple[Translator, R]:
+    """Call a fop whose reply has no attributes. If the child refuses it as the file has left, follow the file."""
+    for _ in range(ATTEMPTS_MAX):
+        try:
+            return place, await wind(place)
+        except OSError as error:
+            if error.errno not in MAY_HAVE_MOVED or (found := await _elsewhere(children, at, place)) is None:
+                raise
+            place = await _follow(children, at, found)
+    raise _restless(children)
 
 
 async def use_file(
@@ -81,18 +143,45 @@ async def use_file(
         if iatt is None or not (looks_like_a_link(iatt) or looks_copied(iatt)):
             return reply
         if looks_like_a_link(iatt):
-            found = await _elsewhere(children, target, place)
+            found = await _elsewhere(children, target, place) or await _behind_old_link(children, target, place)
             if found is None:
                 return reply
             place = await _follow(children, target, found)
             continue
         found = await found_by_gfid(children, children.own_call(), target.gfid)
-        if found.copied_to is None:
+        copy = found.copied_to if found.place is place else found.place  # the move may have ended since the reply
+        if copy is None:
             return reply
         if again is not None:
-            await _repeat(children, call, target, found.copied_to, again(reply))
+            await _repeat(children, call, target, copy, again(reply))
         return _without_copied_mode(reply)
-    raise fail(errno.EBUSY, f"{children.name}: the file is being moved again and again; try again")
+    raise _restless(children)
+
+
+def _restless(children: Children) -> OSError:
+    return fail(errno.EBUSY, f"{children.name}: the file is being moved again and again; try again")
+
+
+async def settled(children: Children, call: Call, fd: Fd) -> Translator:
+    """Where an open file is now, for fops whose replies would not tell that it has moved."""
+    await use_file(children, call.with_xdata(None), fd, lambda child, call: child.fstat(call, fd))
+    return place_of_fd(children, fd)
+
+
+async def lock_file(children: Children, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Locked:
+    """A lock is taken where the file is now: on a link file it would keep nobody out. It does not move with the file,
+    so it is given back wherever the file was."""
+    state = _state_of(children, fd)
+    if flock.type is LockType.UNLOCK:
+        for child in () if state is None else state.left:
+            with suppress(OSError):  # nobody who has found the file waits there
+                await child.lk(call, fd, command, flock)
+    elif state is None:
+        await settled(children, call, fd)
+    elif (now := children.node.seams.clock.monotonic()) >= state.trusted_until:
+        await settled(children, call, fd)
+        state.trusted_until = now + TRUSTED_SECONDS
+    return await place_of_fd(children, fd).lk(call, fd, command, flock)
 
 
 def write(children: Children, call: Call, fd: Fd, data: Buffer, offset: int, flags: int) -> Awaitable[Written]:
@@ -167,10 +256,10 @@ async def reader(children: Children, gfid: Gfid) -> Translator:
     return counts if counts is not None and counts.state is State.UP else children.up[0]
 
 
-def place_of_fd(children: Children, fd: Fd, default: Translator | None = None) -> Translator:
+def place_of_fd(children: Children, fd: Fd) -> Translator:
     """The child on which a file is used. An fd that was not opened here has none of its own."""
     state = _state_of(children, fd)
-    place = state.place if state is not None else default or children.known[fd.gfid].place
+    place = state.place if state is not None else children.known[fd.gfid].place
     if place is None:
         raise fail(errno.ESTALE, fd.gfid.text)
     return place
@@ -208,11 +297,31 @@ async def _elsewhere(children: Children, target: Loc | Fd, place: Translator) ->
     return found if found.place is not None and found.place is not place else None
 
 
+async def _behind_old_link(children: Children, target: Loc | Fd, place: Translator) -> Found | None:
+    """For an fd that shows the mode of a link file, though no other child has the file. None: that is the file's own
+    mode. Otherwise the file has moved away, and has come back since, or was removed: ESTALE."""
+    if not isinstance(target, Fd):
+        return None
+    try:
+        await place.fgetxattr(children.own_call(), target, LINKTO_KEY)
+    except OSError as error:
+        if error.errno != errno.ENODATA:
+            raise
+        # Ask once more: another call may have found the file since the reply, and opened the fd again.
+        if looks_like_a_link((await place.fstat(children.own_call(), target)).iatt):
+            return None
+    else:
+        if (state := _state_of(children, target)) is not None:
+            state.leave(place)
+    return await found_by_gfid(children, children.own_call(), target.gfid)
+
+
 async def _follow(children: Children, target: Loc | Fd, found: Found) -> Translator:
     """Use the file where it is now. An open file is opened there."""
     assert found.place is not None
     await _open_also(children, target, found.place)
-    if (state := _state_of(children, target)) is not None:
+    if (state := _state_of(children, target)) is not None and state.place is not found.place:
+        state.leave(state.place)
         state.place = found.place
     return found.place
 
@@ -220,7 +329,13 @@ async def _follow(children: Children, target: Loc | Fd, found: Found) -> Transla
 async def _open_also(children: Children, target: Loc | Fd, child: Translator) -> None:
     """An fd that is open somewhere is opened on this child, too."""
     state = _state_of(children, target)
-    if isinstance(target, Fd) and state is not None and child not in state.on:
+    if not isinstance(target, Fd) or state is None:
+        return
+    if child in state.left:
+        state.left = tuple(each for each in state.left if each is not child)
+        state.on.discard(child)
+        child.release(target)
+    if child not in state.on:
         await child.open(children.own_call(), Loc(target.gfid), state.flags & FOR_REOPENING, target)
         state.on.add(child)
 
