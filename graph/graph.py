@@ -51,8 +51,8 @@ def children_first(top: Translator) -> list[Translator]:
 
 
 def own_nodes(top: Translator) -> list[Translator]:
-    """As `children_first`, without what stands below a node that `has_other_users`. That is the business of a GlusterFS
-    cluster, and may be another thing tomorrow."""
+    """As `children_first`, without what stands below a node that `has_other_users`. glusterd chooses those nodes, and
+    replaces them when the cluster changes."""
     nodes = children_first(top)
     theirs = {each for node in nodes if node.has_other_users for each in children_first(node) if each is not node}
     return [node for node in nodes if node not in theirs]

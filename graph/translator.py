@@ -128,8 +128,8 @@ class Translator(Fops):
     exchanges_child: ClassVar[bool] = False
     """True if the node may put others in the place of its only child while the graph is open."""
     has_other_users: ClassVar[bool] = False
-    """True if programs work below this node that know nothing of the nodes above it, as the mounts and the rebalance of
-    a GlusterFS cluster do. They leave no marks for a mirror above, and may drop those that are there."""
+    """True if other programs change the files below this node, as the mounts of a GlusterFS cluster do. They leave no
+    marks for a mirror above it."""
     bytes_at_once: ClassVar[int] = 0
     """How much one writev may have, if that is more than the children take."""
     warning: ClassVar[str] = ""

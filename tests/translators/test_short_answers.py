@@ -1,4 +1,4 @@
-"""A child may read or write only a part of what it is asked, if it says so. Nobody takes that part for the whole."""
+"""A child may read or write only a part of what it is asked, if it says so. Its callers must ask for the rest."""
 
 import errno
 import random

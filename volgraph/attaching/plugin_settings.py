@@ -1,7 +1,7 @@
 """The settings of a plugin: its options, and the other arguments of its `__init__`.
 
-Whoever shares a volume works through the translators of the one who opened it first. So both must have the same
-settings. Any of them may be a secret: they are compared by hashes, and no message shows them.
+A second program that opens a volume works through the translators of the first. So both must have the same settings.
+Any of them may be a secret: they are compared by hashes, and no message shows them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Whoever shares a volume works through the translators that are open. So they must be made as its own are."""
+"""A second program works through the translators of the first. So both must have made them alike."""
 
 import errno
 import importlib.util

@@ -169,12 +169,12 @@ async def settled(children: Children, call: Call, fd: Fd) -> Translator:
 
 
 async def lock_file(children: Children, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Locked:
-    """A lock is taken where the file is now: on a link file it would keep nobody out. It does not move with the file,
-    so it is given back wherever the file was."""
+    """A lock is taken where the file is now: on a link file it would exclude no other client. It does not move with the
+    file, so it is given back wherever the file was."""
     state = _state_of(children, fd)
     if flock.type is LockType.UNLOCK:
         for child in () if state is None else state.left:
-            with suppress(OSError):  # nobody who has found the file waits there
+            with suppress(OSError):  # no other client waits for a lock on a link file
                 await child.lk(call, fd, command, flock)
     elif state is None:
         await settled(children, call, fd)

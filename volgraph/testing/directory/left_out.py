@@ -22,7 +22,7 @@ class LeftOut:
     reasons: Mapping[str, str] = attrs.field(factory=dict)
 
     def __attrs_post_init__(self) -> None:
-        """A wrong word would leave out nothing, and nobody would notice."""
+        """Refuse unknown words: a misspelt one would leave out nothing, without a sign."""
         if not isinstance(self.reasons, Mapping):
             raise TypeError("say why each thing is left out: without={'unlink': 'the reason'}")
         known = (*OPERATIONS, LINKS)

@@ -275,7 +275,7 @@ class KnownChildren:
             self.heard.add(child)
             if self.checking:
                 self._keep_out(child, trouble)
-            self._afr.graph.node_changed()  # whoever opens the volume waits for this answer
+            self._afr.graph.node_changed()  # the program that opens the volume waits for this answer
         elif self._learn_places(child, xdata):
             for each in (child, *self.identities):
                 self.ask(each)

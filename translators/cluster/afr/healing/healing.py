@@ -220,8 +220,8 @@ class Healing:
     removed: list[NameChange] = attrs.field(init=False, factory=list)
     """The names that were removed in this directory and below, but for those that another object takes."""
     came_back: dict[bytes, int] = attrs.field(init=False, factory=dict)
-    """Names in this directory that only one child had, which is an old disk. Each counts once, however many copies get
-    it."""
+    """Names in this directory that may have been removed, each with the child that still had it (see
+    `Names._comes_back`). Each counts once, however many copies get it."""
     made_whole: Sequence[Healing] = attrs.field(init=False, default=())
     """The files in this directory that copies lacked, and that are equal on all copies now."""
     _on_record: OnRecord | None = attrs.field(init=False, default=None)

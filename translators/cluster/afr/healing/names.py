@@ -233,8 +233,10 @@ class Names:
                 yield MissingFile(iatt.gfid, self.places.at(name), lacking)
 
     def _comes_back(self, name: bytes, child: int) -> bool:
-        """May somebody have removed what a child is to get? Yes if only an old disk has it. Also if the child has other
-        users, once had the object, and has missed nothing here."""
+        """True if the child gets a name that may have been removed on purpose. There are two cases:
+
+        1. Only an old disk has the name.
+        2. The child has other users, and nothing says that the name is new to it."""
         afr, by = self.healing.afr, self.decisions[name].by
         if by <= afr.copies.unfilled:
             return True
