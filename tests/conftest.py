@@ -3,6 +3,7 @@
 import gc
 import logging
 import os
+import signal
 import zlib
 from collections.abc import Iterator
 from typing import Any
@@ -37,6 +38,16 @@ def _nobody_waits_for_the_disk() -> Iterator[None]:
         patch.setattr(Disk, "fdatasync", staticmethod(os.fstat))
         patch.setattr(Disk, "syncfs", lambda _, fd: os.fstat(fd))
         yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _signals_arrive() -> None:
+    """A run below `nohup`, or in the background of a script, ignores these signals, and so would every program that it
+    starts. A test that sends one would wait for ever."""
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)  # unlike SIG_IGN, a handler is not passed on to a program
 
 
 ABOUT_TASKS = ("graph", "protocol", "mounting", "attaching")
