@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Awaitable, Callable, Mapping
-from functools import cache, wraps
+from functools import lru_cache, partial
 from inspect import isawaitable, iscoroutinefunction
 from types import CoroutineType, FunctionType
 from typing import Any, NoReturn
@@ -19,7 +19,7 @@ from . import replies
 from .faults import WrongReply
 from .fops import FOPS, Fops
 from .futures import ReadyReply
-from .origins import is_plugin
+from .origins import is_plugin, plugin_classes
 from .stray_locks import give_back, may_leave_lock
 from .translator import Translator
 from .types import Iatt, as_buffer
@@ -41,85 +41,84 @@ class NoReply:
         raise WrongReply(self._why)
 
 
+Fop = Callable[..., Any]
+
+
 def watched(node: Translator) -> dict[str, Callable[..., Awaitable[Any]]]:
     """By name, the methods that the author of the node's class has written as fops, each with a look at what it
-    returns."""
+    returns. Searches make thousands of graphs, so each look is one small object."""
     looks: dict[str, Callable[..., Awaitable[Any]]] = {}
-    for name in FOPS:
-        method = getattr(type(node), name)
+    cls = type(node)
+    for name in FOPS if plugin_classes(cls) else ():
+        method = getattr(cls, name)
         if method is getattr(Translator, name):
-            method = type(node).relay  # it receives each fop that the class does not have
-        if isinstance(method, FunctionType) and is_plugin(method.__module__):
-            watch = _watched if iscoroutinefunction(method) else _plain
-            looks[name] = watch(node, name, getattr(node, name))
+            method = cls.relay  # it receives each fop that the class does not have
+        if isinstance(method, FunctionType) and (watch := _watch_for(method)):
+            looks[name] = partial(watch, node, name, getattr(node, name))
     return looks
 
 
-def _watched(node: Translator, name: str, method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
-    wanted = _reply_class(name)
-    is_right = _IS_RIGHT.get(wanted)
-
-    @wraps(method)
-    async def fop(*args: Any, **kwargs: Any) -> Any:
-        try:
-            reply = await method(*args, **kwargs)
-        except Exception as error:
-            if may_leave_lock(name, error):
-                await node.tasks.start(give_back(node, name, method, args, kwargs))
-            raise
-        if isinstance(reply, wanted) and (is_right is None or is_right(reply)):
-            return reply
-        return _unusual(node, name, reply)
-
-    return fop
+@lru_cache(maxsize=1024)
+def _watch_for(method: FunctionType) -> Fop | None:
+    if not is_plugin(method.__module__):
+        return None
+    return _watched if iscoroutinefunction(method) else _plain
 
 
-def _plain(node: Translator, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+async def _watched(node: Translator, name: str, method: Fop, /, *args: Any, **kwargs: Any) -> Any:
+    try:
+        reply = await method(*args, **kwargs)
+    except Exception as error:
+        if may_leave_lock(name, error):
+            await _unlock_and_raise(error, node, name, method, args, kwargs)
+        raise
+    return _looked_at(node, name, reply)
+
+
+def _plain(node: Translator, name: str, method: Fop, /, *args: Any, **kwargs: Any) -> Any:
     """For a `def` without `async`, which may return what a child has answered."""
-    wanted = _reply_class(name)
-    is_right = _IS_RIGHT.get(wanted)
+    try:
+        answer = method(*args, **kwargs)
+    except Exception as error:
+        if may_leave_lock(name, error):
+            return _unlock_and_raise(error, node, name, method, args, kwargs)
+        raise
+    if type(answer) is ReadyReply:
+        reply = _looked_at(node, name, answer.value)
+        return answer if reply is answer.value else ReadyReply(reply)
+    if type(answer) is CoroutineType and _is_of_plugin(answer):
+        watching = _later(answer, node, name, method, args, kwargs)
+        weakref.finalize(watching, answer.close).atexit = False  # a graph that ends closes work that has not begun
+        return watching
+    return answer if isawaitable(answer) else NoReply(_why(node, name, _kind(answer), "async"))
 
-    def looked_at(reply: object) -> object:
-        right = isinstance(reply, wanted) and (is_right is None or is_right(reply))
-        return reply if right else _unusual(node, name, reply)
 
-    async def later(answer: Awaitable[object], args: Any, kwargs: Any) -> object:
-        try:
-            return looked_at(await answer)
-        except Exception as error:
-            if may_leave_lock(name, error):
-                await unlock_and_raise(error, args, kwargs)
-            raise
+async def _later(answer: Awaitable[object], node: Translator, name: str, method: Fop, args: Any, kwargs: Any) -> object:
+    try:
+        return _looked_at(node, name, await answer)
+    except Exception as error:
+        if may_leave_lock(name, error):
+            await _unlock_and_raise(error, node, name, method, args, kwargs)
+        raise
 
-    async def unlock_and_raise(bug: Exception, args: Any, kwargs: Any) -> NoReturn:
-        await node.tasks.start(give_back(node, name, method, args, kwargs))
-        raise bug
 
-    @wraps(method)
-    def fop(*args: Any, **kwargs: Any) -> Any:
-        try:
-            answer = method(*args, **kwargs)
-        except Exception as error:
-            if may_leave_lock(name, error):
-                return unlock_and_raise(error, args, kwargs)
-            raise
-        if type(answer) is ReadyReply:
-            reply = looked_at(answer.value)
-            return answer if reply is answer.value else ReadyReply(reply)
-        if type(answer) is CoroutineType and _is_of_plugin(answer):
-            watching = later(answer, args, kwargs)
-            weakref.finalize(watching, answer.close).atexit = False  # a graph that ends closes work that has not begun
-            return watching
-        return answer if isawaitable(answer) else NoReply(_why(node, name, _kind(answer), "async"))
+async def _unlock_and_raise(
+    bug: Exception, node: Translator, name: str, method: Fop, args: Any, kwargs: Any
+) -> NoReturn:
+    await node.tasks.start(give_back(node, name, method, args, kwargs))
+    raise bug
 
-    return fop
+
+def _looked_at(node: Translator, name: str, reply: object) -> object:
+    wanted, is_right = _EXPECTED[name]
+    right = isinstance(reply, wanted) and (is_right is None or is_right(reply))
+    return reply if right else _unusual(node, name, reply)
 
 
 def _is_of_plugin(work: CoroutineType[Any, Any, Any]) -> bool:
     return work.cr_frame is not None and is_plugin(work.cr_frame.f_globals.get("__name__", ""))
 
 
-@cache
 def _reply_class(name: str) -> type[Any]:
     written = getattr(Fops, name).__annotations__["return"].removeprefix("Awaitable[").removesuffix("]")
     return getattr(replies, written)  # type: ignore[no-any-return]
@@ -151,6 +150,7 @@ _IS_RIGHT: Mapping[type[Any], Callable[[Any], bool]] = {
     replies.Xattrs: lambda reply: _are_xattrs(reply.values),
 }
 """By the class of a reply, a test of its first field, which is what the caller has asked for."""
+_EXPECTED = {name: (_reply_class(name), _IS_RIGHT.get(_reply_class(name))) for name in FOPS}
 _IN_WORDS = {
     "data": "bytes",
     "target": "bytes",
