@@ -342,10 +342,16 @@ class KnownChildren:
             self.predecessors[child] = read_predecessors(xdata.get(self._afr.copies.keys.replaced))
             news = self._learn_identity(child, self._identity(child, xdata)) or news
             news = (child in self._milestones.gone_back) != (child in self._admission.gone_back) or news
-        if news:
+        if news or (self.settled and self._owes_identity):
             self._decide(better=True)
         elif self.settled:
             self._afr.graph.node_changed()
+
+    @property
+    def _owes_identity(self) -> bool:
+        """An identity is written only while no answer is awaited. So the last answer starts that, also if it says
+        nothing new."""
+        return self._admission.write is not None or self._lost_identity() is not None
 
     def _learn_identity(self, child: int, identity: Identity | None) -> bool:
         """Take over a child's identity. True if it is news."""
