@@ -35,8 +35,9 @@ format: $(READY)
 bench: $(READY)
 	@$(BIN)/python -m benchmarks $(ARGS)
 
+# The tests of one file share a cluster or a mount, so they stay together.
 interop: $(READY)
-	@HYPOTHESIS_PROFILE=ci $(PYTEST) -q -m interop -rs $(ARGS)
+	@HYPOTHESIS_PROFILE=ci $(PYTEST) -q -n $(JOBS) --maxprocesses 8 --dist loadfile -m interop -rs $(ARGS)
 
 soak: $(READY)
 	@HYPOTHESIS_PROFILE=soak $(PYTEST) -q -n $(JOBS) -m soak -rs -o faulthandler_timeout=3600 $(ARGS)

@@ -22,10 +22,12 @@ from xml.etree import ElementTree
 
 import attrs
 
-from tests.interop.real_gluster import STOP_SECONDS, Daemon, Missing, require_gluster, wait_until
+from tests.interop.real_gluster import STOP_SECONDS, WORKER, Daemon, Missing, require_gluster, wait_until
 from tests.interop.volfiles import volume
 
 PORT = 24007
+BRICK_PORTS = range(10000 + 500 * WORKER, 10500 + 500 * WORKER)
+"""glusterd finds a port free some time before its brick binds it. No other program of the tests takes one of these."""
 LOGS = Path("/var/log/glusterfs/bricks")
 """Bricks that glusterd starts write their logs here, whatever its own options say."""
 
@@ -91,6 +93,8 @@ class Cluster(Daemon):
             "transport.address-family": "inet",
             "transport.socket.bind-address": self.host,
             "transport.socket.listen-port": PORT,
+            "base-port": BRICK_PORTS[0],
+            "max-port": BRICK_PORTS[-1],
         }
         self.volfile.write_text(volume("management", "mgmt/glusterd", options))
         self.run("glusterd", "-p", self.folder / "glusterd.pid")

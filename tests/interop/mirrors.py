@@ -172,7 +172,9 @@ class Play:
         wait_until(unchanged, "the marks are as they stay")
 
     def _dirty(self) -> set[str]:
-        indices = [brick / ".glusterfs/indices/dirty" for brick in self.mirror.directories]
+        """On the bricks that run: a killed one keeps its marks."""
+        running = zip(self.mirror.bricks, self.mirror.directories, strict=True)
+        indices = [directory / ".glusterfs/indices/dirty" for brick, directory in running if brick.process is not None]
         names = [name for index in indices if index.is_dir() for name in os.listdir(index)]
         return {name for name in names if not name.startswith("dirty-")}
 

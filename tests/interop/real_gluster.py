@@ -33,6 +33,10 @@ START_SECONDS = 20.0
 STOP_SECONDS = 5.0
 PROBE_SECONDS = 5.0
 
+WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+"""Files of tests run side by side. Each worker has ports of its own, as a killed brick comes back on the same one."""
+
 _ports_given: set[int] = set()
 
 
@@ -69,7 +73,7 @@ def require_fuse() -> None:
 
 def free_port() -> int:
     """A loopback port, given once. Outside the ephemeral range, where a probe could connect to itself."""
-    for port in random.sample(range(20000, 30000), 100):
+    for port in random.sample(range(20000 + WORKER, 30000, WORKERS), 100):
         if port in _ports_given:
             continue
         with socket.socket() as probe, suppress(OSError):
