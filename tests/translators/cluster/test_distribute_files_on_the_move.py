@@ -294,6 +294,30 @@ async def test_an_open_file_is_found_when_it_has_come_back(followed: bool) -> No
         assert await bench.read(name) == b"Newer"
 
 
+async def test_attributes_reach_an_open_file_that_has_come_back_unseen() -> None:
+    """On the old link file a new mode would be lost, and the fd would take that file for the right one from then on."""
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        for_mode, for_xattr = await bench.open(name), await bench.open(name)
+        await move_away(bench, name, gfid)
+        await move_back(bench, name, gfid, b"newer")
+        await bench.top.fsetxattr(bench.call, for_xattr, {"user.x": b"1"})
+        await bench.top.fsetattr(bench.call, for_mode, NewAttributes(mode=0o600))
+        assert await text_of(bench, for_mode) == b"newer"
+        assert (await bench.find(name)).mode & 0o7777 == 0o600
+        assert (await bench.top.getxattr(bench.call, Loc(gfid), "user.x")).values == {"user.x": b"1"}
+
+
+async def test_a_new_mode_does_not_make_a_file_of_the_link_file_that_a_removed_one_has_left() -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await move_away(bench, name, gfid)
+        await bench.unlink(name)
+        assert await error_of(bench.top.fsetattr(bench.call, held, NewAttributes(mode=0o600))) == errno.ESTALE
+        assert await error_of(text_of(bench, held)) == errno.ESTALE
+
+
 @pytest.mark.parametrize("is_open", [True, False])
 @pytest.mark.parametrize("state", LEFT)
 async def test_a_lock_is_taken_where_the_file_is_now(state: str, is_open: bool) -> None:

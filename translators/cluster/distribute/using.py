@@ -231,6 +231,8 @@ async def set_attributes(
 
 async def _look_before(children: Children, target: Loc | Fd) -> tuple[Translator, Translator | None]:
     """Where a file is, and where it is being copied to."""
+    if isinstance(target, Fd) and _state_of(children, target) is not None:
+        await settled(children, children.own_call(), target)  # no lookup shows that the fd stands for an old link file
     try:
         found = await found_by_gfid(children, children.own_call(), target.gfid)
     except OSError as error:
