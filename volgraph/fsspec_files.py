@@ -67,7 +67,9 @@ def _closing_below(kind: type[io.IOBase]) -> type[io.IOBase]:
 
 def hidden_beside(path: str, ending: str = "") -> str:
     folder, name = os.path.split(path)
-    return os.path.join(folder, f".{name[:50]}.{os.urandom(6).hex()}{ending}")  # a letter takes up to 4 of 255 bytes
+    # A letter takes up to 4 of 255 bytes. The end stays: a unify may choose the disk by it.
+    short = name if len(name) <= 50 else name[:38] + name[-12:]
+    return os.path.join(folder, f".{short}.{os.urandom(6).hex()}{ending}")
 
 
 class Held:

@@ -27,6 +27,12 @@ PROBE_SECONDS = 5.0
 NO_SUCH_KEY = "user.volgraph-nothing"
 
 
+async def present_state(graph: Graph) -> NodeStatus:
+    """Which nodes are up. If another program has the disks, it is asked."""
+    owner = owner_of(graph)
+    return status_of(graph.top, {}, {}) if owner is None else await owner.status()
+
+
 async def asked(top: Translator) -> NodeStatus:
     """The state of a node and of all below it, after each was asked."""
     nodes = children_first(top)

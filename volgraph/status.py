@@ -157,7 +157,8 @@ def status_of(top: Translator, waiting: Mapping[str, Waiting], probes: Mapping[s
     damaged = {copy: tuple(paths) for each in waiting.values() for copy, paths in each.damaged.items()}
     kept_out = {name: why for node in nodes for name, why in node.kept_out.items()}
     for mirror in mirrors:
-        kept_out |= {child.name: FORGOTTEN for child in mirror.children if _is_forgotten(mirror, child)}
+        forgotten = filter(mirror.known.is_forgotten, range(len(mirror.children)))
+        kept_out |= {mirror.children[child].name: FORGOTTEN for child in forgotten}
     went_at = {mirror.children[child].name: at for mirror in mirrors for child, at in mirror.copies.went_at.items()}
     alone = {child.name for mirror in mirrors if not mirror.copies.quorum.overlaps for child in mirror.children}
     made: dict[Translator, NodeStatus] = {}
@@ -201,13 +202,6 @@ def status_of(top: Translator, waiting: Mapping[str, Waiting], probes: Mapping[s
 
 FORGOTTEN = "it was forgotten"
 """Why a copy will take no part that is away."""
-
-
-def _is_forgotten(mirror: Afr, child: Translator) -> bool:
-    """Whether a copy that is away is on no list of those that are here: a person has taken it out."""
-    from volgraph.translators.cluster.afr.children.identities import is_on_no_list
-
-    return child.state is State.DOWN and is_on_no_list(mirror.copies.index[child], mirror.known.identities)
 
 
 def _progress(mirror: Afr) -> HealProgress | None:

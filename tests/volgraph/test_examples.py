@@ -177,7 +177,7 @@ def test_a_backup_on_another_disk_stays(tmp_path: Path, capsys: pytest.CaptureFi
 
     told = said(capsys)
     assert "(as a.from-black.txt, with the same bytes)" in told
-    assert "(as b.from-black.txt)" in told
+    assert "(as b.from-black.txt, " in told
     assert (tmp_path / "black/a.from-black.txt").read_bytes() == b"same"
 
 

@@ -12,6 +12,14 @@ from volgraph.graph.types import NAME_BYTES_MAX
 ENDING = re.compile(rb"(?<=.)\.(?=\d*[A-Za-z])[A-Za-z\d]{1,10}\Z", re.DOTALL)
 """`.jpg`, and not the whole of `.profile`, nor the `.12` of a date."""
 KEPT = re.compile(rb"\.conflict-.+-\d{4}-\d\d-\d\d(-\d+)?(\.[A-Za-z\d]{1,10})?\Z", re.DOTALL)
+UNFINISHED = re.compile(rb"\.(.+)\.(?:[A-Za-z\d]{6}|[\da-f]{12})|(.+)\.(?:part|partial|crdownload|tmp)", re.DOTALL)
+"""The names under which rsync, our fsspec, browsers and many other programs write a file before they rename it."""
+
+
+def name_to_come(name: bytes) -> bytes:
+    """`a.jpg` for `.a.jpg.Xy12zQ` and for `a.jpg.part`. Any other name is its own."""
+    found = UNFINISHED.fullmatch(name)
+    return (found[1] or found[2]) if found else name
 
 
 def fits(name: bytes, pattern: str) -> bool:

@@ -33,7 +33,7 @@ from ..healing import (
 from ..health import missing_children, progress_of
 from ..next_command import commands_in
 from ..opening import entered, not_connected, started, warn_of_missing_copies
-from ..probing import advice
+from ..probing import advice, present_state
 from ..shell_words import SpecWords
 from ..volume import Volume
 from .arguments import Usage, VolumePath, add_command, add_spec_options, byte_rate, path_or_root, spec_options_of
@@ -204,7 +204,7 @@ async def heal(args: argparse.Namespace) -> int:
             found = await look_over(volume.graph, where.path, args.adopt, args.keep, change=not args.info)
         # While the volume is open: a client of a server is down as soon as it is closed.
         out, advised, away = kept_out(volume.graph), await advice(volume.graph), _away(volume.graph)
-        missing = missing_children(volume.status())
+        missing = missing_children(await present_state(volume.graph))
     all_seen = all(parent.is_mirror for parent, _ in missing)  # else no other child has the files of the missing one
     status = 0 if report.clean and all_seen and not out and not advised and not is_left(found) else 1
     if args.format == "json":

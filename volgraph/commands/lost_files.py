@@ -7,6 +7,7 @@ import errno
 
 from ..healing import look_over
 from ..health import missing_children
+from ..probing import present_state
 from ..shell_words import SpecWords
 from .arguments import VolumePath, spec_options_of
 from .found_lines import found_lines
@@ -24,7 +25,7 @@ async def lost_files(args: argparse.Namespace, where: VolumePath) -> int:
             if args.discard and error.errno == errno.ENOTCONN:
                 error.strerror = "nothing is removed, as a disk that is away may have the files"
             raise
-        missing = missing_children(volume.status())
+        missing = missing_children(await present_state(volume.graph))
     kind = "discarded" if args.discard else "lost"
     for line in found_lines([each for each in found if each.kind in (kind, "failed")], words, where.path):
         print(line)

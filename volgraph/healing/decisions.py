@@ -132,7 +132,7 @@ async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
     if not left.is_whole and not anyway:
         return left
     for unify, names in disks.items():
-        if name in names:
+        if name in names and not afrs:  # else the disk is a copy of a mirror by now
             await unify.forget_disk(name)
     for afr in afrs:
         await afr.take_out(name)

@@ -70,7 +70,9 @@ async def test_a_stray_is_reported_and_adopted_on_request() -> None:
         assert await healed(bench) == strays
         assert await bench.tree() == ALL
         assert await healed(bench, adopt=True, below=b"/d") == [Finding("adopted", b"/d/x", ("c1",))]
-        assert await healed(bench, adopt=True) == [Finding("adopted", b"/on0", ("c1",), "as on0.from-c1")]
+        assert await healed(bench, adopt=True) == [
+            Finding("adopted", b"/on0", ("c1",), "as on0.from-c1, newer than the file that keeps the name")
+        ]
         assert await bench.tree() == ALL | {"d/x": b"film", "on0.from-c1": b"other"}
         assert await healed(bench) == []
         assert breaches(disks) == []

@@ -27,6 +27,7 @@ how files move to another disk while programs use them
     leases               what clients know of places counts only while they hold a lease
     relocating, copying  one file moves
     emptying             `volgraph drain` and `volgraph balance`
+    mirrors_below        what a child that is a mirror is asked before a step that cannot be taken back
 
 when a child is away
     labels               which disk has a file, and how long it is
@@ -38,6 +39,7 @@ when a child or the namespace was replaced
     known_disks          each child is known by an id: an empty mount point is a disk that is away
     milestones           a disk or a namespace that is an older state of itself is not used
     mirror_copies        nor is a second copy of one mirror
+    twins                a disk that becomes a copy of a mirror keeps its id
     lost_namespace       an empty namespace is refused
     directory_heal       directories are made again where they are missing
     looking_over         `volgraph heal` compares the namespace with the children

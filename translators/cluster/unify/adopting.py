@@ -14,7 +14,7 @@ from .labels import Label
 from .locking import locked
 from .members import Members
 from .paying import is_at, mode_and_owner
-from .same_files import is_there_already
+from .same_files import beside_known_file
 from .strays import free_name
 
 TARGET_BYTES_MAX = 4096
@@ -27,14 +27,14 @@ async def adopt_file(members: Members, child: Translator, loc: Loc) -> str:
         iatt = await _with_gfid(members, child, loc)
         if await is_at(members, members.namespace, iatt.gfid, loc):
             return ""  # a program has made the file just now
-        place, is_equal = await _free_place(members, child, loc), False
+        place, how = await _free_place(members, child, loc), ""
         if place != loc:
-            is_equal = await is_there_already(members, child, loc, iatt)
+            how = await beside_known_file(members, child, loc, iatt)
             await child.rename(members.own_call(), loc, place)
         await _enter(members, child, place, iatt)
     if place == loc:
         return ""
-    return f"as {place.name.decode(errors='replace')}{', with the same bytes' if is_equal else ''}"
+    return f"as {place.name.decode(errors='replace')}{how and f', {how}'}"
 
 
 async def adopt_directory(members: Members, child: Translator, loc: Loc) -> str:

@@ -37,6 +37,7 @@ from .labels import Label
 from .looking import look_at_disks
 from .looking_over import LookingOver
 from .members import Members
+from .mirrors_below import have_copies_in_conflict, why_maybe_old
 from .paying import pay
 from .relocating import CHANGED, Alone, Relocation, Stays, alone, only_mover
 from .schedulers import Scheduler
@@ -146,7 +147,9 @@ async def balance(
     async with only_mover(members):
         await _begin(members)
         for child in members.children_up:
-            if child.name not in members.draining:
+            if why := why_maybe_old(child):
+                moved.left.append(Left(b"/", f"no file leaves {child.name}: {why}"))
+            elif child.name not in members.draining:
                 balancing = Balancing(scheduler, child, fewer_copies)
                 await Moving(members, child, balancing.targets, placed, report, moved, at_once=1).run()
                 moved.more_copies += len(balancing.stay)
@@ -209,7 +212,8 @@ def child_named(members: Members, name: str) -> Translator:
 async def _begin(members: Members, *sources: Translator) -> None:
     """Settle what earlier movers and absences have left."""
     await look_at_disks(members)
-    members.require_up(members.namespace, *sources)
+    members.require_up(members.namespace)
+    members.require_present_state(*sources)
     await pay(members)
     await clear_staging(members)
 
@@ -336,7 +340,10 @@ class Moving:
     async def _move_to_first(self, mover: Alone, names: Sequence[File]) -> None:
         """Move a file to the first child that takes it."""
         refusal: OSError | None = None
-        for target in await self.targets(names[0]):
+        targets = await self.targets(names[0])
+        if targets and await have_copies_in_conflict(self.source, names[0].gfid):
+            raise Stays(f"its copies on {self.source.name} differ: heal shows how to decide")
+        for target in targets:
             before = self.moved.bytes
             relocation = Relocation(mover, names[0].gfid, [file.loc for file in names], target, self._copied)
             try:

@@ -42,6 +42,7 @@ from .lost_namespace import is_empty
 from .members import Members
 from .milestones import Notes, begin_ahead, number_on_disk, tell
 from .mirror_copies import second_copies
+from .twins import take_over_id
 
 NOT_MOUNTED = "its disk is not mounted or was replaced"
 ANOTHER_DISK = "another disk stands in its place"
@@ -154,7 +155,7 @@ def decoded(raw: object) -> list[Disk] | None:
 async def recognise(members: Members) -> None:
     """Find out which children take part. One whose root cannot be read takes no part until it can. EIO: the namespace
     is an old one."""
-    roots = await _read(members)
+    roots = await _with_twins(members, await _read(members))
     known, verdict = roots.known, judge(roots.known or (), roots.found)
     if verdict.new or verdict.renamed or roots.is_namespace_older:
         async with list_locked(members):
@@ -165,6 +166,16 @@ async def recognise(members: Members) -> None:
     members.disks = {disk.name: disk.id for disk in known or ()}
     _note_drained(members, known or ())
     members.all_asked = not roots.troubles
+
+
+async def _with_twins(members: Members, roots: Roots) -> Roots:
+    """The roots, after each mirror has got its id that stands in the place of a disk (see twins.py)."""
+    for name in [name for name, id in roots.found.items() if not id]:
+        away = [disk for disk in roots.known or () if disk.id and disk.id not in roots.found.values()]
+        missed = [disk.id for disk in away if disk.name == name or disk.name not in members.by_name]
+        if missed and await take_over_id(members, members.by_name[name], missed):
+            roots = await _read(members)
+    return roots
 
 
 async def _refuse_older_namespace(members: Members, roots: Roots) -> None:

@@ -31,6 +31,7 @@ from .locking import locked
 from .looking import look_at_disks
 from .lost_namespace import is_empty
 from .members import Members
+from .mirrors_below import why_maybe_old
 from .paying import is_at, pay
 from .relocating import only_mover
 from .same_files import have_same_bytes
@@ -41,8 +42,9 @@ from .transaction import read_settled
 @frozen
 class Finding:
     """`kind`: `stray`, `double` or `lost` for what is left to a person; `adopted` for a stray that was entered; `few`
-    if files were entered that have fewer copies than their pattern asks for, with their number in `note`; `discarded`
-    for a lost file of which the name was removed; `empty` for children without files while a namespace was built."""
+    if files have fewer copies than their pattern asks for, with their number in `note`; `discarded` for a lost file of
+    which the name was removed; `empty` for children without files while a namespace was built; `older` for a file that
+    has gone back in time with a disk that a person has accepted."""
 
     kind: str
     path: bytes
@@ -63,7 +65,7 @@ class LookingOver:
     """False: only report."""
     discard: bool = False
     """Remove the names of lost files, as a person has decided."""
-    has_too_few: Callable[[Translator, Loc], Awaitable[bool]] | None = None
+    has_too_few: Callable[[Translator, bytes], bool] | None = None
     """Has a file of this name fewer copies on this child than a new one would get?"""
     is_spare: Callable[[Gfid, Loc], Awaitable[bool]] | None = None
     """With `discard`: only the names of those lost files are removed of which this says so. The caller has yet to bring
@@ -72,7 +74,7 @@ class LookingOver:
     _missing: dict[Gfid, tuple[Loc, bytes, Label | None]] = attrs.field(factory=dict)
     """Files that no child has under their name, with their paths."""
     _too_few: int = 0
-    """How many such files were entered."""
+    """How many files have too few copies."""
     _elsewhere: dict[Gfid, list[tuple[Translator, Loc, bytes]]] = attrs.field(factory=dict)
     """Where children have files that the namespace has under another name: the child, the place and its path."""
 
@@ -100,12 +102,14 @@ class LookingOver:
             await pay(members)  # directories that were missing are there
         await self._put_in_place()
         await self._enter_further_names()
+        all_here = not members.children_away and not any(map(why_maybe_old, members.children))
+        is_complete = self.change and self.below == b"/" and all_here and self.is_spare is None
+        kinds = {each.kind for each in self.found}
         if self._too_few:
             self._report("few", self.below, note=f"{self._too_few:,}")
+        if self.change and (self._too_few or (is_complete and "failed" not in kinds)):
             with suppress(OSError):
-                await note_too_few_copies(members, True)
-        is_complete = self.change and self.below == b"/" and not members.children_away and self.is_spare is None
-        kinds = {each.kind for each in self.found}
+                await note_too_few_copies(members, bool(self._too_few))
         if is_complete and kinds.isdisjoint(("lost", "failed")):
             with suppress(OSError):
                 await nothing_is_lost(members)
@@ -117,7 +121,7 @@ class LookingOver:
     async def _look_to_adopt(self) -> bool:
         """Returns True if the namespace is empty. ENOTCONN: a disk is away, and its names would be missing."""
         members, was_trusted = self.members, self.members.namespace_trusted
-        members.require_up(*members.nodes)
+        members.require_present_state(*members.nodes)
         is_new = await is_empty(members.namespace, members.own_call())
         members.namespace_trusted = True
         try:
@@ -203,6 +207,8 @@ class LookingOver:
         labelled = None if label is None else members.child_with(label.disk)
         if labelled is not None and labelled in members.children_away:
             return
+        if not holders and any(map(why_maybe_old, members.children if labelled is None else (labelled,))):
+            return  # the copy that is away may have it
         if labelled is not None and labelled not in holders and await self._named_by_label(loc, iatt, labelled):
             holders = [labelled, *holders]
         if len(holders) > 1:
@@ -211,6 +217,10 @@ class LookingOver:
             await self._join(loc, path, iatt.gfid, kept, holders, bool(decided))
         elif holders:
             held = (await holders[0].lookup(members.own_call(), loc)).iatt
+            if self.has_too_few is not None and held.is_file and self._is_wanted(path):
+                self._too_few += self.has_too_few(holders[0], loc.name)
+            if members.may_have_lost and label and labelled is holders[0] and held.mtime_ns < label.mtime_ns:
+                self._report("older", path, holders, f"{_version(held)}; the volume had {_version(label)}")
             if (
                 label is None
                 or labelled is not holders[0]
@@ -262,12 +272,7 @@ class LookingOver:
 
     async def _version_on(self, child: Translator, loc: Loc) -> str:
         """What a person chooses by."""
-        iatt = (await child.lookup(self.members.own_call(), loc)).iatt
-        try:
-            when = strftime(" of %Y-%m-%d %H:%M:%S", localtime(iatt.mtime_ns // 10**9))
-        except (OverflowError, OSError):
-            when = ""
-        return f"{child.name}: {iatt.size:,} bytes{when}"
+        return f"{child.name}: {_version((await child.lookup(self.members.own_call(), loc)).iatt)}"
 
     # --- strays ------------------------------------------------------------------------------------------------------
 
@@ -300,8 +305,6 @@ class LookingOver:
                     try:
                         self._report("adopted", at, (child,), await adopt(self.members, child, loc))
                         adopted = True
-                        if self.has_too_few is not None and entry.kind != DIRECTORY:
-                            self._too_few += await self.has_too_few(child, loc)
                     except OSError as error:
                         self._report("failed", at, (child,), str(error))
                 else:
@@ -384,6 +387,14 @@ class LookingOver:
                 await free_names(members, (child,), new, (gfid,))
                 await child.rename(members.own_call(), old, new)
                 await write_label(members, gfid, child, (await child.lookup(members.own_call(), new)).iatt)
+
+
+def _version(file: Iatt | Label) -> str:
+    try:
+        when = strftime(" of %Y-%m-%d %H:%M:%S", localtime(file.mtime_ns // 10**9))
+    except (OverflowError, OSError):
+        when = ""
+    return f"{file.size:,} bytes{when}"
 
 
 def _gfid(entry: Entry) -> Gfid | None:

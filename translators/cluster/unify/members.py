@@ -20,6 +20,7 @@ from volgraph.graph.tasks import Tasks
 
 from .journal import Journal
 from .leases import Lease, Leases
+from .mirrors_below import why_maybe_old
 from .own_keys import OwnKeys
 from .own_locks import OwnLocks
 
@@ -95,7 +96,9 @@ class Members:
         self.may_have_lost = False
         """A disk was given up or a file was found lost, and no heal has found since that all files are there."""
         self.has_too_few_copies = False
-        """Files were entered from a single disk though their pattern names a mirror, and no `balance` has moved all."""
+        """Files are on a single disk though their pattern names a mirror, as they were there before or were renamed."""
+        self.before_new_name: Callable[[Translator, bytes], Awaitable[None]] | None = None
+        """Called with the holder of a file that is about to get this name."""
         self.may_have_doubles = False
         """A heal has found a file with other bytes on two children, and none has found since that there is none."""
         self.kept_out: dict[str, str] = {}
@@ -175,9 +178,15 @@ class Members:
                 away = [node for node in nodes if node.state is not State.UP or node.name in self.kept_out]
                 raise fail(errno.ENOTCONN, f"{self.name}: {', '.join(map(self.why_away, away))}")
 
+    def require_present_state(self, *nodes: Translator) -> None:
+        """The same, and also ENOTCONN if one of them is a mirror that may show an old state."""
+        self.require_up(*nodes)
+        for why in filter(None, map(why_maybe_old, nodes)):
+            raise OSError(errno.ENOTCONN, "nothing is done", why)
+
     def require_every_disk(self) -> None:
         """ENOTCONN unless every disk is here that a file may be on, also one that the spec does not name."""
-        self.require_up(*self.nodes)
+        self.require_present_state(*self.nodes)
         if self.left_out:
             name = min(self.left_out)
             ways = f"put it back, or type heal --forget {name} if it is lost for good"

@@ -49,6 +49,8 @@ async def link(members: Members, call: Call, old: Loc, new: Loc) -> Made:
         if found.holder is None:
             raise found.trouble or lost(members, found.gfid)
         members.require_up(found.holder)
+        if members.before_new_name is not None and found.iatt.is_file:
+            await members.before_new_name(found.holder, new.name)
         intent = Intent.of(new)
         await declare(members, found.gfid, intent)
         try:

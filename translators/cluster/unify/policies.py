@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
 from volgraph.graph import fail
 from volgraph.graph.lazy_attrs import frozen
 
-from ..file_names import fits
+from ..file_names import fits, name_to_come
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
@@ -114,13 +114,16 @@ def near_first(
 def by_pattern(
     cases: Sequence[Case], rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random
 ) -> Sequence[Room]:
-    """Only the children of the first pattern that fits. Other names go to the children that no pattern names; to all,
-    if there are no such children."""
+    group = group_for(cases, [room.name for room in rooms], name)
+    return by_free_space([room for room in rooms if room.name in group], name, directory, chance)
+
+
+def group_for(cases: Sequence[Case], children: Sequence[str], name: bytes) -> Sequence[str]:
+    """The children of the first pattern that fits. Other names go to the children that no pattern names; to all, if
+    there are no such children."""
     named = {child for case in cases for child in case.children}
     group = next((case.children for case in cases if case.fits(name)), ())
-    if not group:
-        group = tuple(room.name for room in rooms if room.name not in named) or tuple(room.name for room in rooms)
-    return by_free_space([room for room in rooms if room.name in group], name, directory, chance)
+    return group or [child for child in children if child not in named] or children
 
 
 POLICIES: Mapping[str, Policy] = {
@@ -146,7 +149,8 @@ class Case:
     children: tuple[str, ...]
 
     def fits(self, name: bytes) -> bool:
-        return fits(name, self.pattern)
+        """Also if the name does that the file is about to get: a file that is renamed stays on its child."""
+        return fits(name, self.pattern) or fits(name_to_come(name), self.pattern)
 
 
 def cases_of(text: str) -> list[Case]:

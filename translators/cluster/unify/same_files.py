@@ -24,13 +24,18 @@ async def have_same_bytes(members: Members, one: Translator, gfid: Gfid, other: 
         offset += len(data)
 
 
-async def is_there_already(members: Members, child: Translator, loc: Loc, stray: Iatt) -> bool:
-    """Does the volume have a file at this name with the same contents as the stray of the child? False if one of the
-    two cannot be read."""
+async def beside_known_file(members: Members, child: Translator, loc: Loc, stray: Iatt) -> str:
+    """For people: how the stray of a child compares with the file that the volume has at this name. "" if that is not
+    known."""
     try:
         known = await find(members, members.own_call(), loc)
-        if known.holder is None or not (known.iatt.is_file and stray.is_file) or known.iatt.size != stray.size:
-            return False
-        return await have_same_bytes(members, known.holder, known.gfid, child, stray.gfid)
+        if known.holder is None or not (known.iatt.is_file and stray.is_file):
+            return ""
+        is_as_long = known.iatt.size == stray.size
+        if is_as_long and await have_same_bytes(members, known.holder, known.gfid, child, stray.gfid):
+            return "with the same bytes"
     except (OSError, Unsettled):
-        return False
+        return ""
+    if stray.mtime_ns == known.iatt.mtime_ns:
+        return "with other bytes"
+    return f"{'newer' if stray.mtime_ns > known.iatt.mtime_ns else 'older'} than the file that keeps the name"

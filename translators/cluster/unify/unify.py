@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import errno
+import logging
+import os
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -54,7 +56,7 @@ from .glancing import glance
 from .hidden import listed
 from .holders import Found, find, iatt_for
 from .intents import Unsettled
-from .known_disks import accept, forget, known_names, next_step
+from .known_disks import accept, forget, known_names, next_step, note_too_few_copies
 from .looking import look_at_disks
 from .looking_over import Finding, LookingOver
 from .members import Members
@@ -63,13 +65,15 @@ from .missed import place_of_record
 from .new_files import Create, Mknod, Symlink
 from .one_place import OnePlace
 from .paying import is_at, pay
-from .policies import POLICIES, Policy, by_pattern, cases_of, near_first, policy_named, policy_names
+from .policies import POLICIES, Policy, by_pattern, cases_of, group_for, near_first, policy_named, policy_names
 from .schedulers import Scheduler
 from .transaction import change_names, read_settled
 from .using import Opened, closed, opened
 from .verdict import merged_xdata
 
 R = TypeVar("R")
+
+log = logging.getLogger("volgraph.unify")
 
 FIRST_WORD_SECONDS = 10.0
 """How long a unify waits for members that say neither up nor down, before it tells its parents whether it is up."""
@@ -80,6 +84,8 @@ LOOK_AGAIN_SECONDS = 10.0
 SELF_HEAL_OFF = ("off", "no", "false", "disable", "0")
 SELF_HEAL_ON = ("on", "yes", "true", "enable", "1", "foreground", "background")
 
+
+TOO_FEW = "fewer copies than its pattern asks for, as a file that is renamed stays on its disk (balance makes them)"
 
 CASES_HINT = "write patterns with their children, such as *.jpg:a;*.mp3:b,c"
 
@@ -162,6 +168,8 @@ class Unify(OnePlace):
     def __attrs_post_init__(self) -> None:
         self.members = Members(self, self.namespace)
         self._scheduler = Scheduler(self.members, self._policy(), self.read_only_subvolumes)
+        if self.scheduler == "switch":
+            self.members.before_new_name = self._note_if_too_few
 
     def _policy(self) -> Policy:
         if self.scheduler == "nufa":
@@ -263,7 +271,7 @@ class Unify(OnePlace):
         if self.members.may_have_doubles:
             troubles.append("two disks may have different versions of a file (heal shows both)")
         if self.members.has_too_few_copies:
-            troubles.append("files that a disk had before have too few copies (balance gives them more)")
+            troubles.append("files have fewer copies than their pattern asks for (balance gives them more)")
         return ", ".join(filter(None, [self.state.value, *troubles]))
 
     def _told_of_drained(self, name: str) -> str:
@@ -323,11 +331,19 @@ class Unify(OnePlace):
         children that keep fewer copies."""
         return await balance(self.members, self._scheduler, report, moved or Moved(), fewer_copies)
 
-    async def _has_too_few(self, child: Translator, loc: Loc) -> bool:
-        try:
-            return has_too_few(child, await self._scheduler.order(loc), loc.name)
-        except OSError:  # no child takes such files now
-            return False
+    def _has_too_few(self, holder: Translator, name: bytes) -> bool:
+        """Would a new file of this name get more copies? It does not matter which children are up."""
+        members = self.members
+        taking = [each for each in members.by_name if each not in {*members.draining, *self.read_only_subvolumes}]
+        group = [members.by_name[each] for each in group_for(cases_of(self.cases), taking, name) if each in taking]
+        return bool(group) and has_too_few(holder, group, name)
+
+    async def _note_if_too_few(self, holder: Translator, name: bytes) -> None:
+        """Many programs save a file under another name first. If no person hears of it, it keeps its single copy."""
+        if not self.members.has_too_few_copies and self._has_too_few(holder, name):
+            log.warning("%s: %r gets %s", self.name, os.fsdecode(name), TOO_FEW)
+            with suppress(OSError):  # the next heal notes it
+                await note_too_few_copies(self.members, True)
 
     async def _look_again(self) -> None:
         """While a child is kept out: another client may accept its disk."""

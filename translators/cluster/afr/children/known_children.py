@@ -48,7 +48,7 @@ from volgraph.translators.storage.heal_index import COUNT_KEY, COUNT_VALUE
 from ..changelog import milestone_keys
 from ..replica_set import ReplicaSet
 from .filling import Filling
-from .identities import CREATE, ID_BYTES, NO_ID, Admission, Identity, admit, agreeing
+from .identities import CREATE, ID_BYTES, NO_ID, Admission, Identity, admit, agreeing, is_on_no_list
 from .left_out import Places, known_keys, packed, unpacked
 from .milestones import Milestones
 from .new_copies import questions
@@ -514,6 +514,10 @@ class KnownChildren:
         """The children that belong to this afr and are up. One of them does not take part if it owes an answer, or
         misses what another copy alone has (see `behind`)."""
         return self._admission.admitted
+
+    def is_forgotten(self, child: int) -> bool:
+        """Whether a copy that is away is on no list of those that are here: a person has taken it out."""
+        return self._afr.children[child].state is State.DOWN and is_on_no_list(child, self.identities)
 
     @property
     def kept_out(self) -> set[int]:

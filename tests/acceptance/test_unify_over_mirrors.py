@@ -1,0 +1,205 @@
+"""A home with photos on a mirror and the rest on a single disk: what cannot be taken back waits for the whole mirror,
+and a photo with a single copy is told of."""
+
+import os
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import fsspec
+import pytest
+
+import volgraph
+from tests.interop.volfiles import volume
+from tests.volgraph.attaching.scene import program
+from volgraph.command import main
+
+Run = Callable[..., tuple[int, str]]
+DISKS = ("red", "blue", "black", "white", "names")
+
+
+def write_spec(cases: str = "*.jpg:twice", single: str = "black", more: str = "") -> None:
+    bricks = "".join(volume(name, "storage/posix", {"directory": name}) for name in DISKS if more or name != "white")
+    options = {"namespace": "names", "scheduler": "switch", "switch.case": cases}
+    top = volume("home", "cluster/unify", options, "twice", single)
+    Path("home.vol").write_text(bricks + volume("twice", "cluster/afr", {}, "red", "blue") + more + top)
+
+
+@pytest.fixture(autouse=True)
+def _home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in DISKS:
+        Path(name).mkdir()
+    write_spec()
+
+
+@pytest.fixture
+def run(capsys: pytest.CaptureFixture[str]) -> Run:
+    def status_and_words(*words: str) -> tuple[int, str]:
+        capsys.readouterr()
+        status = main(list(words))
+        return status, "".join(capsys.readouterr())
+
+    return status_and_words
+
+
+def put(**files: bytes) -> None:
+    with volgraph.open_sync("home.vol") as vol:
+        for name, data in files.items():
+            vol.write_bytes(f"/{name.replace('_', '.')}", data)
+
+
+def disks_with(name: str) -> set[str]:
+    return {disk for disk in DISKS if disk != "names" and Path(disk, name).exists()}
+
+
+def only_the_older_copy_is_here() -> None:
+    put(edited_jpg=b"old", removed_jpg=b"removed")
+    os.rename("red", "red.away")
+    put(edited_jpg=b"edited", new_jpg=b"new")
+    assert main(["rm", "home.vol:/removed.jpg"]) == 0
+    os.rename("blue", "blue.away")
+    os.rename("red.away", "red")
+
+
+# --- a mirror that lacks a copy --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "command", ["drain home.vol twice", "balance --fewer-copies home.vol", "heal --lost --discard", "heal --adopt"]
+)
+def test_nothing_is_decided_by_a_mirror_whose_newer_disk_may_be_away(run: Run, command: str) -> None:
+    only_the_older_copy_is_here()
+    write_spec("*.jpg:black")
+
+    status, told = run(*command.split(), *(["home.vol"] if command.startswith("heal") else []))
+    assert status == 1
+    assert "twice works without blue, which may have newer files" in told
+
+    os.rename("blue.away", "blue")
+    assert run("heal", "home.vol")[0] == 0
+    with volgraph.open_sync("home.vol") as vol:
+        assert {name: vol.read_bytes(f"/{name}") for name in vol.listdir("/")} == {
+            "edited.jpg": b"edited",
+            "new.jpg": b"new",
+        }
+
+
+def test_a_file_is_not_called_lost_while_the_copy_is_away_that_may_have_it(run: Run) -> None:
+    only_the_older_copy_is_here()
+    assert "--discard" not in run("heal", "home.vol")[1]
+
+
+def test_a_mirror_is_drained_once_its_dead_disk_is_forgotten(run: Run) -> None:
+    put(a_jpg=b"a")
+    shutil.rmtree("blue")
+    write_spec("*.jpg:black")
+    assert "heal --forget blue" in run("drain", "home.vol", "twice")[1]
+    assert run("heal", "--forget", "blue", "home.vol")[0] == 0
+    assert run("drain", "home.vol", "twice")[0] == 0
+    assert Path("black/a.jpg").read_bytes() == b"a"
+
+
+@pytest.mark.parametrize("command", ["drain home.vol twice", "balance --fewer-copies home.vol"])
+def test_a_file_whose_copies_differ_unseen_stays_on_its_mirror(run: Run, command: str) -> None:
+    for disk, data in (("red", b"G#OD"), ("blue", b"GOOD")):
+        Path(disk, "letter.txt").write_bytes(data)
+        os.utime(Path(disk, "letter.txt"), (10**9, 10**9))
+    assert run("heal", "--adopt", "home.vol")[0] == 0
+
+    status, told = run(*command.split())
+    assert status == 1
+    assert "/letter.txt  (its copies on twice differ" in told
+    assert Path("blue/letter.txt").read_bytes() == b"GOOD"
+    assert "source=blue" in run("heal", "home.vol")[1]
+
+
+# --- a file that gets its name last ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("first", [".a.jpg.Xy12zQ", "a.jpg.part", "a.jpg.crdownload"])
+def test_a_photo_that_is_written_under_a_name_that_tells_has_two_copies(run: Run, first: str) -> None:
+    with volgraph.open_sync("home.vol") as vol:
+        vol.write_bytes(f"/{first}", b"a")
+        vol.rename(f"/{first}", "/a.jpg")
+    assert disks_with("a.jpg") == {"red", "blue"}
+    assert run("status", "--check", "home.vol")[0] == 0
+
+
+@pytest.mark.parametrize("name", ["a.jpg", "long " * 20 + ".jpg"])
+def test_a_photo_of_a_transaction_has_two_copies(tmp_path: Path, name: str) -> None:
+    files = fsspec.filesystem("volgraph", spec=f"{tmp_path}/home.vol", skip_instance_cache=True)
+    try:
+        with files.transaction, files.open(f"/{name}", "wb") as file:
+            file.write(b"a")
+    finally:
+        files.close()
+    assert disks_with(name) == {"red", "blue"}
+
+
+@pytest.mark.parametrize("how", ["rename", "link"])
+def test_a_photo_that_was_written_under_any_other_name_is_told_of(
+    run: Run, how: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with volgraph.open_sync("home.vol") as vol:
+        vol.write_bytes("/tmp1", b"a")
+        vol.rename("/tmp1", "/a.txt")
+        assert "fewer copies" not in caplog.text
+        getattr(vol, how)("/a.txt", "/a.jpg")
+        if how == "link":
+            vol.unlink("/a.txt")
+    assert "'a.jpg' gets fewer copies" in caplog.text
+    assert run("status", "--check", "home.vol")[0] == 1
+    assert "1 file has fewer copies" in run("heal", "home.vol")[1]
+
+    assert run("balance", "home.vol")[0] == 0
+    assert disks_with("a.jpg") == {"red", "blue"}
+    assert run("status", "--check", "home.vol")[0] == 0
+
+
+def test_a_heal_counts_the_files_of_a_new_pattern_and_sees_when_they_are_gone(run: Run) -> None:
+    put(a_png=b"a", b_png=b"b", c_txt=b"c")
+    write_spec("*.png:twice")
+    assert "2 files have fewer copies" in run("heal", "home.vol")[1]
+    assert run("status", "--check", "home.vol")[0] == 1
+
+    assert run("rm", "home.vol:/a.png", "home.vol:/b.png")[0] == 0
+    assert "fewer copies" not in run("heal", "home.vol")[1]
+    assert run("status", "--check", "home.vol")[0] == 0
+
+
+# --- the single disk -------------------------------------------------------------------------------------------------
+
+
+def test_a_single_disk_gets_a_twin(run: Run) -> None:
+    put(a_txt=b"a")
+    write_spec(single="second", more=volume("second", "cluster/afr", {}, "black", "white"))
+    assert "heal --accept white" in run("status", "home.vol")[1]
+    assert run("heal", "--accept", "white", "home.vol")[0] == 0
+    assert run("heal", "--forget", "black", "home.vol")[0] == 1
+
+    assert run("status", "--check", "home.vol")[0] == 0
+    os.rename("black", "black.away")
+    assert run("cat", "home.vol:/a.txt")[1].startswith("a")
+
+
+def test_the_files_are_named_that_go_back_in_time_with_a_restored_disk(run: Run) -> None:
+    put(a_txt=b"old", b_txt=b"same")
+    os.system("cp -a black backup")
+    put(a_txt=b"newer and longer")
+    shutil.rmtree("black")
+    os.rename("backup", "black")
+
+    (line,) = [line for line in run("heal", "--accept", "black", "home.vol")[1].splitlines() if "older" in line]
+    assert line.startswith("older        /a.txt  on black  (3 bytes of ")
+    assert "the volume had 16 bytes" in line
+
+
+@pytest.mark.parametrize("words", [("heal",), ("heal", "--lost")])
+def test_a_heal_beside_a_program_tells_of_a_disk_that_is_away(run: Run, words: tuple[str, ...], tmp_path: Path) -> None:
+    put(a_txt=b"a")
+    os.rename("black", "black.away")
+    with program(f"{tmp_path}/home.vol"):
+        status, told = run(*words, "home.vol")
+    assert status == 1
+    assert "away         part black" in told
