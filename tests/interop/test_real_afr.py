@@ -21,9 +21,10 @@ from tests.acceptance.real_trees import LocalFiles, Plan, make_tree, plan
 from tests.acceptance.serving import Served
 from tests.interop.real_gluster import Brick, Gluster, Mount, wait_until
 from tests.interop.volfiles import heal_daemon_volfile, replicate_volfile
-from volgraph.graph import State
+from volgraph.graph import ROOT_LOC, Call, State, XattropKind
+from volgraph.graph.missed import MISSED_KEY, UNKNOWN, Missed, copy_tag, pack
 from volgraph.translators import Afr, Client
-from volgraph.translators.cluster.afr.changelog import MOVED_SUFFIX
+from volgraph.translators.cluster.afr.changelog import MOVED_SUFFIX, Kind, packed
 
 pytestmark = [pytest.mark.interop, pytest.mark.anyio]
 
@@ -272,3 +273,27 @@ async def test_the_real_healer_leaves_alone_what_tells_of_kept_versions(gluster:
         await told(volume, 1, State.UP)
 
         assert (await volume.health()).tree.versions == 1
+
+
+async def test_two_files_of_one_name_stay_a_conflict_however_often_we_heal(pair: Pair) -> None:
+    """A brick of GlusterFS can list a name only as one that was changed. Then the file of the other copy seemed old."""
+    for number, text in enumerate((b"first", b"other")):
+        async with volgraph.open(_client(number, *pair.remotes[number])) as alone:
+            await alone.write_bytes("/both", text)
+    async with volgraph.open(our_afr(pair.remotes, heals=False)) as volume:
+        for _ in range(3):
+            assert (await volume.heal(verify=True)).split_brain
+            assert [(pair.folder / name / "both").read_bytes() for name in ("b0", "b1")] == [b"first", b"other"]
+
+
+async def test_no_file_is_removed_from_a_name_that_every_brick_lists_as_changed(pair: Pair) -> None:
+    """Such a list does not tell what stood there. Each file may be the old one, but not both are."""
+    for number, text in enumerate((b"first", b"other")):
+        async with volgraph.open(_client(number, *pair.remotes[number])) as alone:
+            await alone.write_bytes("/both", text)
+            key = f"trusted.afr.mirror-client-{1 - number}"
+            listing = Call(pid=-6, xdata={MISSED_KEY: pack([Missed(b"both", copy_tag(key), UNKNOWN)])})
+            await alone.graph.top.xattrop(listing, ROOT_LOC, XattropKind.ADD_ARRAY, {key: packed(Kind.ENTRY, 1)})
+    async with volgraph.open(our_afr(pair.remotes, heals=False)) as volume:
+        assert (await volume.heal()).split_brain
+    assert [(pair.folder / name / "both").read_bytes() for name in ("b0", "b1")] == [b"first", b"other"]

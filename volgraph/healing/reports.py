@@ -65,12 +65,13 @@ async def _waiting_of(afr: Afr) -> Waiting:
     from volgraph.translators.cluster.afr.healing.waiting import count
 
     marked = await afr.crawler.candidates(False)
+    lacking = afr.crawler.lacking
     noted = set((await history_of(afr)).undecided) - marked
     undecided = len([gfid for gfid in noted if await conflicts.over_attributes(afr, gfid)])
-    told = await count(afr, marked)
+    told = await count(afr, marked, lacking)
     if told.conflicts or len(told.missed) > 1:  # else no two copies have put different objects at one name
         names = await conflicts.over_names(afr, marked)
-        told = await count(afr, marked.difference(*names)) if names else told
+        told = await count(afr, marked.difference(*names), lacking) if names else told
         undecided += len(names)
     return attrs.evolve(told, pending=told.pending + undecided, conflicts=told.conflicts + undecided)
 

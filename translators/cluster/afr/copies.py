@@ -22,6 +22,9 @@ HEALER_PID = -6
 """A brick knows healers by this pid."""
 NO_GENERATION = -1
 """In place of a generation: ask the copies again before the next read."""
+SAME_TIME_NS = 2_000_000_000
+"""Times that differ by less count as equal, because FAT keeps times to two seconds."""
+
 QUICK_BYTES_MAX = 64 << 20
 """Longer files are not compared or copied while a caller waits."""
 
@@ -106,14 +109,21 @@ class Inspection:
     def incomplete(self) -> frozenset[int]:
         return frozenset(child for child, copy in self.copies.items() if any(copy.record.incomplete)) - self.stand_ins
 
-    @property
-    def looks_edited(self) -> bool:
-        """True if good copies of a file differ in size while no client changes it. Then a person has edited one
-        copy."""
+    def looks_edited(self, shared: frozenset[int]) -> bool:
+        """True if good copies of a file differ in size while no client changes it. Then a person has edited one copy.
+        Also if one that has other users (`shared`) is older: nothing else tells that its disk was restored. Long
+        files are left to the heal, as a wrong clock would have them read at each lookup."""
         if len(self.readable) < 2 or self.changing or self.own_marks:
             return False
         iatts = [self.copies[child].iatt for child in self.readable]
-        return iatts[0].is_file and any(iatt.size != iatts[0].size for iatt in iatts)
+        if not iatts[0].is_file:
+            return False
+        if any(iatt.size != iatts[0].size for iatt in iatts):
+            return True
+        if not shared or iatts[0].size > QUICK_BYTES_MAX:
+            return False
+        times = [self.copies[child].iatt.mtime_ns for child in self.readable if child in shared]
+        return bool(times) and max(iatt.mtime_ns for iatt in iatts) - min(times) > SAME_TIME_NS
 
     @property
     def split(self) -> bool:

@@ -53,8 +53,10 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
+from volgraph.graph.missed import MISSED_KEY
 from volgraph.graph.translator import PASSING_BY
 from volgraph.graph.ways import Way
+from volgraph.translators.storage.heal_index import ENTRY_CHANGES_KEY
 
 from ..one_reply import reply_of_all, total_space
 from . import everywhere, moving, names
@@ -374,6 +376,8 @@ class Distribute(Translator):
 
     async def getxattr(self, call: Call, loc: Loc, name: str | None) -> Xattrs:
         _refuse_read(name)
+        if name == ENTRY_CHANGES_KEY and len(self.children) > 1:  # see `xattrop`
+            raise fail(errno.ENODATA, name)
         return _without_own(await (await self._reader(loc.gfid)).getxattr(call, Loc(loc.gfid), name))
 
     async def fgetxattr(self, call: Call, fd: Fd, name: str | None) -> Xattrs:
@@ -421,10 +425,15 @@ class Distribute(Translator):
         return await change_file(self.dht, call, fd, lambda child, call: child.fremovexattr(call, fd, name))
 
     async def xattrop(self, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]) -> Xattrs:
-        """Of a directory, on the child that counts alone."""
+        """Of a directory, on the child that counts alone.
+
+        Several children keep no record of the names that another copy has missed. A file that was renamed, and then
+        lost with its child, would seem removed, and a healer above would remove the last copy."""
         _refuse_write(values)
         at = Loc(loc.gfid)
         if await self._is_dir(call, loc.gfid):
+            if call.asked(MISSED_KEY) is not None and len(self.children) > 1:
+                call = call.with_xdata({key: value for key, value in (call.xdata or {}).items() if key != MISSED_KEY})
             return await (await child_that_counts(self.dht, loc.gfid)).xattrop(call, at, kind, values)
         return await change_file(self.dht, call, at, lambda child, call: child.xattrop(call, at, kind, values))
 

@@ -209,6 +209,9 @@ class Crawler:
     begins a moment later."""
     at_work: AtWork | None = attrs.field(init=False, default=None)
     """The heal of everything that is at work now."""
+    lacking: Mapping[Gfid, frozenset[int]] = attrs.field(init=False, factory=dict)
+    """What the last search for `candidates` has seen: by directory, the copies that lack objects in it. Only if a copy
+    has other users: a GlusterFS volume loses files with a brick, and no mark tells."""
     pause: float = attrs.field(init=False, default=PAUSE_SECONDS)
     _came_back_before: dict[Gfid, tuple[NameChange, ...]] = attrs.field(init=False, factory=dict)
     """By directory: names of an old disk that a caller has looked up before the heal came to them. It reports them."""
@@ -302,10 +305,10 @@ class Crawler:
     async def _whole_tree(self, on: Collection[int] | None = None) -> set[Gfid]:
         """Every object that any child has."""
         found = {ROOT_GFID}
-        directories = deque([ROOT_GFID])
+        directories, lacking = deque([ROOT_GFID]), dict[Gfid, frozenset[int]]()
         while directories:
             await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
-            gfid = directories.popleft()
+            gfid, has = directories.popleft(), dict[int, set[Gfid]]()
             for number in sorted(self.afr.copies.up if on is None else on):
                 try:
                     listed = await inside(self.afr.children[number], self.afr.copies.own_call(), gfid)
@@ -315,11 +318,16 @@ class Crawler:
                     if error.errno not in (*DAMAGED, errno.EIO) and not (partly_away and number in self.afr.copies.up):
                         raise
                     continue  # the heal of the directory itself tells of it
+                has[number] = {iatt.gfid for iatt in listed}
                 for iatt in listed:
                     if iatt.gfid not in found:
                         found.add(iatt.gfid)
                         if iatt.is_dir:
                             directories.append(iatt.gfid)
+            everything = set[Gfid]().union(*has.values()) if self.afr.choice.shared else set()
+            if without := frozenset(number for number, there in has.items() if there < everything):
+                lacking[gfid] = without
+        self.lacking = lacking
         return found
 
     async def heal(
@@ -453,7 +461,9 @@ class Crawler:
 
     async def _heal(self, gfid: Gfid | None, run: WholeRun) -> HealReport:
         everything = run.thorough or run.resolving
-        await self._pass_over(run, {gfid} if gfid is not None else await self.candidates(everything))
+        waiting = {gfid} if gfid is not None else await self.candidates(everything)
+        run.suspicious.update(self.lacking if gfid is None else ())
+        await self._pass_over(run, waiting)
         if hidden := {place.parent for place in run.strays.values() if place.name.startswith(ASIDE)}:
             homes = await self._homes_of_hidden(run)
             run.suspicious |= homes
@@ -804,6 +814,8 @@ class Crawler:
                 report.split_brain.append(item)
             else:
                 report.pending.append(item)
+        for gfid in sorted(self.lacking.keys() - {item.gfid for item in report.items}):
+            report.pending.append(HealItem(gfid, tuple(map(self.afr.copies.name_of, sorted(self.lacking[gfid])))))
         return report
 
 

@@ -18,7 +18,7 @@ from volgraph.graph.last_equal import LAST_EQUAL_KEY
 from volgraph.graph.missed import NOTHING, Missed, Stood, copy_tag, ours
 
 from ..changelog import Kind
-from ..copies import QUICK_BYTES_MAX
+from ..copies import QUICK_BYTES_MAX, SAME_TIME_NS
 from ..on_record import owe_contents
 from .comparing import (
     BLOCK_BYTES,
@@ -39,9 +39,6 @@ from .unreadable import CANNOT_READ, unreadable_copies
 
 PAUSE_SHARE = 0.2
 """The pause after each piece, as a share of the time that it took to read the piece."""
-
-SAME_TIME_NS = 2_000_000_000
-"""Times that differ by less count as equal, because FAT keeps times to two seconds."""
 
 
 async def examine_contents(healing: Healing, quick: bool = False) -> None:

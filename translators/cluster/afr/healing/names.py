@@ -17,6 +17,7 @@ from volgraph.graph.missed import LACKED, Missed, copy_tag
 from volgraph.translators.cluster.file_names import is_kept_version
 
 from ..changelog import Kind
+from ..on_record import keeps_record
 from ..reads.listing import ASIDE
 from ..verdict import conflict
 from .damage import blame_for_names
@@ -169,14 +170,18 @@ class Names:
 
     async def put_on_record(self) -> None:
         """Let the copies blame each other for the names in conflict, so that `status` and every heal find them. All
-        other names must have been healed, or bear no marks: from now on each copy counts as a good one."""
+        other names must have been healed, or bear no marks: from now on each copy counts as a good one.
+
+        A brick of GlusterFS is not told the name. It can list one only as changed, and then the object on the other
+        copy would count as an old one, and be removed."""
         keys = self.healing.afr.copies.keys
         for name, holding in self.undecided.items():
             for witness, iatt in holding.items():
                 pending = self.healing.copies[witness].record.pending
                 others = [other for other in holding if holding[other].gfid != iatt.gfid]
                 if any(not pending[other][Kind.ENTRY] for other in others):
-                    missed = [Missed(name, copy_tag(keys.pending[other]), LACKED) for other in others]
+                    told = others if await keeps_record(self.healing.child(witness), self.healing.call) else ()
+                    missed = [Missed(name, copy_tag(keys.pending[other]), LACKED) for other in told]
                     await self.healing.add(witness, self.healing.loc, keys.owed(others, [Kind.ENTRY]), missed)
         self.healing.afr.copies.ask_again(self.healing.gfid)
 

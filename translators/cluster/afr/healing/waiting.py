@@ -98,12 +98,14 @@ async def _has_name_in_conflict(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int
     return False
 
 
-async def count(afr: ReplicaSet, candidates: Collection[Gfid]) -> Waiting:
-    """`candidates`: the objects that may bear marks."""
+async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping[Gfid, Collection[int]]) -> Waiting:
+    """`candidates`: the objects that may bear marks. `unmarked`: by directory, copies that lack something in it, though
+    it may bear none."""
     looked_at = sorted(candidates)[:LOOKED_AT_MAX]
     marked, conflicts, unfinished, missed, lacks = 0, 0, list[Gfid](), Counter[str](), Counter[str]()
-    directories = list[Gfid]()
+    directories, unmarked = list[Gfid](), {gfid: unmarked[gfid] for gfid in unmarked if gfid in candidates}
     async for gfid, copies in marked_copies(afr, looked_at):
+        unmarked.pop(gfid, None)
         blamed = lacking(copies)
         if not blamed and afr.transactions.is_open(gfid):
             continue  # a caller is changing it now
@@ -128,11 +130,13 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid]) -> Waiting:
     def all_of(number: int) -> int:
         return round(number * scale)
 
+    all_missed = Counter({name: all_of(number) for name, number in missed.items()})
+    all_missed.update(afr.copies.name_of(child) for children in unmarked.values() for child in children)
     return Waiting(
-        all_of(marked),
+        all_of(marked) + len(unmarked),
         all_of(conflicts),
         all_of(left),
-        {name: all_of(number) for name, number in missed.items()},
+        dict(all_missed),
         {name: all_of(size) for name, size in lacks.items()},
         await names_to_remove(afr, directories),
         await damaged_names(afr, directories),

@@ -101,7 +101,7 @@ async def lookup(
     await refuse_older(afr, gfid, outcomes, same_object)
     inspection = inspection_of(afr, gfid, told.generation, told.moment, same_object)
     afr.copies.inodes[gfid].learn(inspection)
-    if loc.named and inspection.looks_edited and not settled and await afr.healer.examine(gfid):
+    if loc.named and not settled and inspection.looks_edited(afr.choice.shared) and await afr.healer.examine(gfid):
         return await lookup(afr, call, loc, settled=True)  # the edited copy is on record now
     if afr.strict_reads and may_wait and call.pid >= 0 and may_be_undone(afr, inspection):
         certain = await _certain_answer(afr, call, outcomes, inspection, gfid)

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from volgraph.graph import NULL_GFID, ROOT_GFID, Iatt, Loc, LookedUp, Outcome, Xdata
 
 from ..changelog import ZEROS, Keys
+from ..copies import SAME_TIME_NS
 from ..own_keys import without_own
 from ..replica_set import ReplicaSet
 from .glancing import alike
@@ -40,6 +41,8 @@ def usual_answer(
             first = reply.iatt
         elif not alike(first, reply.iatt):
             return None
+        elif afr.choice.shared and first.is_file and abs(first.mtime_ns - reply.iatt.mtime_ns) > SAME_TIME_NS:
+            return None  # see `looks_edited`
     assert first is not None
     gfid, good = first.gfid, frozenset(voters)
     if loc.name and loc.gfid not in (NULL_GFID, gfid):

@@ -1,0 +1,112 @@
+"""A mirror of a distributed volume and a local disk keeps the files when a brick loses them."""
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import attrs
+import pytest
+
+import volgraph
+from tests.interop.glusterd import Cluster, Volume, running_cluster
+from tests.interop.test_cluster import mirrored_with_a_directory
+from volgraph.command import main
+
+pytestmark = pytest.mark.interop
+
+NAMES = [f"{folder}/f{number}" for folder in ("", "/d") for number in range(12)]
+
+
+@attrs.define
+class Mirror:
+    volume: Volume
+    spec: str
+    local: Path
+
+    def on_second_brick(self, folder: str = "") -> list[str]:
+        """The first brick has the marks of the root, and outlives the other."""
+        there = [name for name in NAMES if Path(f"{self.volume.bricks[1]}{name}").exists()]
+        return [name for name in there if name.rpartition("/")[0] == folder]
+
+    @contextmanager
+    def without_local_disk(self) -> Iterator[volgraph.VolumeSync]:
+        self.local.rename(self.local.with_name("away"))
+        with volgraph.open_sync(self.spec) as vol:
+            yield vol
+        self.local.with_name("away").rename(self.local)
+
+    def lose_second_brick(self) -> None:
+        """GlusterFS's way to give a brick an empty disk."""
+        self.volume.kill_brick(1)
+        shutil.rmtree(self.volume.bricks[1])
+        brick, gluster = f"{self.volume.cluster.host}:{self.volume.bricks[1]}", self.volume.cluster.gluster
+        gluster("volume", "reset-brick", self.volume.name, brick, "start")
+        gluster("volume", "reset-brick", self.volume.name, brick, brick, "commit", "force")
+        self.volume.start()
+
+    def contents(self) -> set[bytes]:
+        """Of all files of the cluster."""
+        with volgraph.open_sync(self.volume.url) as vol:
+            paths = [f"{at}/{name}" for at in ("", "/d") for name in vol.listdir(at or "/")]
+            return {vol.read_bytes(path) for path in paths if path != "/d"}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def mirror(cluster: Cluster, tmp_path: Path) -> Mirror:
+    """Each file holds its own path."""
+    volume = cluster.volume(f"v{len(os.listdir(cluster.folder / 'bricks'))}", bricks=2)
+    spec = mirrored_with_a_directory(volume, tmp_path)
+    with volgraph.open_sync(spec) as vol:
+        vol.mkdir("/d")
+        for name in NAMES:
+            vol.write_bytes(name, name.encode())
+    return Mirror(volume, spec, tmp_path / "local")
+
+
+def test_all_files_of_a_lost_brick_are_missed_and_put_back_also_those_that_were_renamed(
+    mirror: Mirror, capsys: pytest.CaptureFixture[str]
+) -> None:
+    renamed = mirror.on_second_brick()[0]
+    with mirror.without_local_disk() as vol:
+        vol.rename(renamed, "/renamed")
+    mirror.volume.kill_brick(1)
+    assert main(["status", mirror.spec]) == 0
+    assert f"gluster volume start {mirror.volume.name} force" in capsys.readouterr().out
+    mirror.volume.start()
+    mirror.lose_second_brick()
+
+    assert main(["status", "--check", mirror.spec]) == 1
+    assert f"copy {mirror.volume.name}-watched misses" in "".join(capsys.readouterr())
+    assert main(["heal", mirror.spec]) == 0
+    assert mirror.contents() == {name.encode() for name in NAMES}
+    assert main(["status", "--check", mirror.spec]) == 0
+
+
+@pytest.mark.parametrize("by", ["the mirror", "another client"])
+def test_a_lost_name_that_is_made_again_takes_nothing_from_the_local_disk(mirror: Mirror, by: str) -> None:
+    name = mirror.on_second_brick()[0]
+    mirror.lose_second_brick()
+    with mirror.without_local_disk() if by == "the mirror" else volgraph.open_sync(mirror.volume.url) as vol:
+        vol.write_bytes(name, b"new")
+
+    for _ in range(2):
+        main(["heal", "--verify", mirror.spec])
+        assert name.encode() in {file.read_bytes() for file in mirror.local.glob("f*")}
+    assert b"new" in mirror.contents()
+
+
+def test_an_older_file_of_the_same_size_is_not_read_from_the_cluster(mirror: Mirror) -> None:
+    """As on a brick that was restored."""
+    with volgraph.open_sync(mirror.volume.url) as vol:
+        vol.write_bytes("/f1", b"old")
+        vol.utime("/f1", (10**9, 10**9))
+    with volgraph.open_sync(mirror.spec) as vol, pytest.raises(OSError, match="differ"):
+        vol.read_bytes("/f1")
