@@ -372,12 +372,13 @@ def test_a_mirror_does_not_undo_in_silence_what_other_users_of_a_cluster_have_do
                 await other.unlink("/removed")
                 await anyio.sleep(60)
                 assert await mirror.read_bytes("/edited") == b"new"
+                mirror.graph.top.crawler.wake()
+                await anyio.sleep(60)
+                assert not await other.exists("/removed"), "no person would hear of it"
 
                 report = await mirror.heal()
                 assert sorted(item.path for item in report.split_brain) == [b"/edited", b"/shortened"]
                 assert await other.read_bytes("/shortened") == b"o"
-
-                report = await mirror.heal(verify=True)
                 assert [each.path for item in report.items for each in item.came_back] == [b"removed"]
 
     on_simulated_time(test, backend)

@@ -164,6 +164,9 @@ class WholeRun(Run):
     listed: float = math.inf
     """So many healed objects are kept in `outcome`; the others are counted."""
     unlisted: int = 0
+    is_asked_for: bool = False
+    """A person reads the report. Only then does a heal look for what a copy with other users lacks: they may have
+    removed it."""
     fault: str = ""
     """For people: the last fault of the healer itself."""
 
@@ -358,7 +361,7 @@ class Crawler:
         def new_run() -> WholeRun:
             usual = Policy.parse(self.afr.favorite_child_policy, [child.name for child in self.afr.children])
             run = WholeRun(thorough=full, policy=policy or usual, resolving=policy is not None, name=name, told=told)
-            run.may_soon_end = may_soon_end
+            run.may_soon_end, run.is_asked_for = may_soon_end, waits_for_others
             run.pauses = iter(OTHERS_SECONDS if waits_for_others else ())
             run.pace, run.at_work, run.listed = pace, self.at_work if gfid is None else None, listed
             run.edits.counting, run.edits.too_many_before = gfid is None, self._too_many_edits
@@ -462,7 +465,7 @@ class Crawler:
     async def _heal(self, gfid: Gfid | None, run: WholeRun) -> HealReport:
         everything = run.thorough or run.resolving
         waiting = {gfid} if gfid is not None else await self.candidates(everything)
-        run.suspicious.update(self.lacking if gfid is None else ())
+        run.suspicious.update(self.lacking if gfid is None and run.is_asked_for else ())
         await self._pass_over(run, waiting)
         if hidden := {place.parent for place in run.strays.values() if place.name.startswith(ASIDE)}:
             homes = await self._homes_of_hidden(run)
