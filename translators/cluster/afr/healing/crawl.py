@@ -286,7 +286,10 @@ class Crawler:
         """Objects that may have to be healed: all that any child has if `full`, or if a child keeps no index. `on`: the
         children that are asked, if not those that are up."""
         found = None if full else await self.marked(on=on)
-        return await self._whole_tree(on) if found is None else found
+        if found is None:
+            return await self._whole_tree(on)
+        self.lacking = {}
+        return found
 
     async def marked(self, indices: Sequence[str] = INDICES, on: Collection[int] | None = None) -> set[Gfid] | None:
         """Objects that bear marks, or did lately. None: a child keeps no index of them."""
