@@ -171,10 +171,12 @@ def test_a_heal_counts_the_files_of_a_new_pattern_and_sees_when_they_are_gone(ru
 # --- the single disk -------------------------------------------------------------------------------------------------
 
 
-def test_a_single_disk_gets_a_twin(run: Run) -> None:
+@pytest.mark.parametrize("copies", [("black", "white"), ("white", "black")])
+def test_a_single_disk_gets_a_twin(run: Run, copies: tuple[str, str]) -> None:
     put(a_txt=b"a")
-    write_spec(single="second", more=volume("second", "cluster/afr", {}, "black", "white"))
+    write_spec(single="second", more=volume("second", "cluster/afr", {}, *copies))
     assert "heal --accept white" in run("status", "home.vol")[1]
+    put(b_txt=b"b")
     assert run("heal", "--accept", "white", "home.vol")[0] == 0
     assert run("heal", "--forget", "black", "home.vol")[0] == 1
 
@@ -203,3 +205,60 @@ def test_a_heal_beside_a_program_tells_of_a_disk_that_is_away(run: Run, words: t
         status, told = run(*words, "home.vol")
     assert status == 1
     assert "away         part black" in told
+
+
+def test_an_empty_mount_point_in_place_of_a_forgotten_disk_holds_nothing_up(run: Run) -> None:
+    put(a_jpg=b"a")
+    shutil.rmtree("blue")
+    os.mkdir("blue")
+    assert "heal --forget blue" in run("heal", "--adopt", "home.vol")[1]
+    assert run("heal", "--forget", "blue", "home.vol")[0] == 0
+    assert "0 discarded" in run("heal", "--lost", "--discard", "home.vol")[1]
+
+
+def test_one_disk_does_not_stand_for_its_mirror_until_a_person_says_so(run: Run) -> None:
+    only_the_older_copy_is_here()
+    spec = Path("home.vol").read_text()
+    Path("home.vol").write_text(spec.replace("subvolumes twice", "subvolumes red").replace(":twice", ":red"))
+
+    assert run("cat", "home.vol:/edited.jpg")[0] == 1
+    assert "only one disk of the mirror twice" in run("status", "home.vol")[1]
+    assert run("heal", "--lost", "--discard", "home.vol")[0] == 1
+    told = run("heal", "--accept", "red", "home.vol")[1]
+    assert "older        /edited.jpg" in told
+    assert "lost         /new.jpg" in told
+    assert run("cat", "home.vol:/edited.jpg") == (0, "old")
+
+
+def test_a_heal_names_the_files_of_a_restored_mirror_and_none_whose_time_was_set(run: Run) -> None:
+    put(a_jpg=b"old", b_jpg=b"b")
+    with volgraph.open_sync("home.vol") as vol:
+        vol.utime("/b.jpg", (10**9, 10**9))
+    os.system("cp -a red red.old; cp -a blue blue.old")
+    put(a_jpg=b"newer")
+    os.system("rm -r red blue; mv red.old red; mv blue.old blue")
+
+    told = run("heal", "home.vol")[1]
+    assert "older        /a.jpg" in told
+    assert "b.jpg" not in told
+
+
+def test_a_file_that_becomes_a_photo_while_its_disk_is_away_is_told_of(run: Run) -> None:
+    put(a_txt=b"a")
+    os.rename("black", "black.away")
+    assert run("mv", "home.vol:/a.txt", "home.vol:/a.jpg")[0] == 0
+    os.rename("black.away", "black")
+    assert "fewer copies" in run("status", "home.vol")[1]
+
+
+def test_a_twin_that_was_first_used_without_the_disk_is_put_right_by_the_commands_that_are_told(run: Run) -> None:
+    put(a_txt=b"a")
+    write_spec(single="second", more=volume("second", "cluster/afr", {}, "black", "white"))
+    os.system("mv black black.away; mkdir black")
+    run("status", "home.vol")
+    os.system("rm -r black; mv black.away black")
+
+    assert "heal --accept black" in run("status", "home.vol")[1]
+    assert run("heal", "--accept", "black", "home.vol")[0] == 0
+    assert run("status", "--check", "home.vol") == (0, "")
+    assert Path("white/a.txt").read_bytes() == b"a"

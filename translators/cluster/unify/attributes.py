@@ -4,11 +4,13 @@ holder's."""
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from contextlib import suppress
 
 from volgraph.graph import Attributes, Call, Changed, Fd, Gfid, Loc, NewAttributes, Translator, started
 
 from .debts import NO_NAME
 from .holders import Found, asks_for_truth, found_at, iatt_for, owe_file, place_of
+from .labels import write_label
 from .members import Members, for_one_node
 from .using import at_fd, at_loc
 from .verdict import ABSENT, SET_ID, merged, merged_or_none
@@ -56,14 +58,30 @@ async def setattr(members: Members, call: Call, loc: Loc, new: NewAttributes) ->
             return await _set_for_later(members, call, found, new)
     place, gfid = await place_of(members, call, loc)
     set_one = _set_directory if place is members.namespace else _set_file
-    at_place = at_loc(members, call, Loc(gfid), lambda place, loc: place.setattr(call, loc, new))
+    at_place = at_loc(
+        members, call, Loc(gfid), lambda place, loc: _labelled(members, place, gfid, new, place.setattr(call, loc, new))
+    )
     return await set_one(members, call, gfid, at_place, new)
 
 
 async def fsetattr(members: Members, call: Call, fd: Fd, new: NewAttributes) -> Changed:
     set_one = _set_directory if fd.is_dir else _set_file
-    at_place = at_fd(members, call, fd, lambda place, _: place.fsetattr(call, fd, new))
+    at_place = at_fd(
+        members, call, fd, lambda place, _: _labelled(members, place, fd.gfid, new, place.fsetattr(call, fd, new))
+    )
     return await set_one(members, call, fd.gfid, at_place, new)
+
+
+async def _labelled(
+    members: Members, place: Translator, gfid: Gfid, new: NewAttributes, change: Awaitable[Changed]
+) -> Changed:
+    """The label gets a new size or time, too: rsync sets the time after it has closed the file. That is done while the
+    file cannot move, as the label also names its disk."""
+    changed = await change
+    if place is not members.namespace and (new.mtime_ns is not None or new.size is not None):
+        with suppress(OSError):
+            await write_label(members, gfid, place, changed.post or (await place.stat(members.brief, Loc(gfid))).iatt)
+    return changed
 
 
 async def _set_file(

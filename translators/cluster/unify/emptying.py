@@ -212,8 +212,7 @@ def child_named(members: Members, name: str) -> Translator:
 async def _begin(members: Members, *sources: Translator) -> None:
     """Settle what earlier movers and absences have left."""
     await look_at_disks(members)
-    members.require_up(members.namespace)
-    members.require_present_state(*sources)
+    members.require_present_state(members.namespace, *sources)
     await pay(members)
     await clear_staging(members)
 

@@ -20,6 +20,7 @@ from .intents import Intent, Unsettled
 from .labels import Label
 from .looking import look_at_disks
 from .members import Members, for_one_node
+from .mirrors_below import why_maybe_old
 from .transaction import read_settled
 from .verdict import merged, of_same_type, only_holder
 
@@ -201,7 +202,7 @@ async def owe_file(members: Members, found: Found, at: Loc, to: Loc | None = Non
 
 
 def lost(members: Members, gfid: Gfid) -> OSError:
-    why = "its contents are lost"
+    why = next(filter(None, map(why_maybe_old, members.children)), "its contents are lost")
     if members.left_out:
         why = f"its contents may be on {' or '.join(sorted(members.left_out))}, which the spec does not name"
     return fail(errno.EIO, f"{members.name}: {gfid.text} is in the namespace, but on no child: {why}")

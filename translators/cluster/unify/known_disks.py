@@ -41,7 +41,7 @@ from .locking import list_locked
 from .lost_namespace import is_empty
 from .members import Members
 from .milestones import Notes, begin_ahead, number_on_disk, tell
-from .mirror_copies import second_copies
+from .mirror_copies import is_one_of_several_copies, second_copies
 from .twins import take_over_id
 
 NOT_MOUNTED = "its disk is not mounted or was replaced"
@@ -49,6 +49,7 @@ ANOTHER_DISK = "another disk stands in its place"
 SAME_DISK = "it has the same disk as "
 OLDER_DISK = "its disk was restored or replaced by an old copy: it has old files"
 SAME_MIRROR = "it is a copy of the same mirror as "
+ONE_COPY = "it may have old files: it is only one disk of the mirror "
 DIRECTORY = 4
 """What a listing calls a directory (DT_DIR)."""
 
@@ -198,6 +199,8 @@ def next_step(name: str, why: str) -> str:
     """What a person does about a child that is kept out."""
     if why in (NOT_MOUNTED, ANOTHER_DISK, OLDER_DISK):
         return f"bring the right disk back; to use this one in its place: heal --accept {name}"
+    if why.startswith(ONE_COPY):
+        return f"write the mirror in the spec again; to use this disk alone for good: heal --accept {name}"
     if why.startswith(SAME_DISK):
         return "correct its directory in the spec"
     if why.startswith(SAME_MIRROR):
@@ -215,6 +218,9 @@ async def accept(members: Members, name: str) -> None:
         if judge(known, found).kept_out.get(name, "").startswith(SAME_DISK):
             raise fail(errno.EINVAL, f"{name} has the same disk as another child: correct its directory in the spec")
         await _refuse_older_namespace(members, roots)
+        if judge(known, found).renamed.get(found[name]) == name:  # one disk of a mirror
+            await note_lost(members)
+            await _write(members, [attrs.evolve(each, name=name) if each.id == found[name] else each for each in known])
         if name in roots.older_disks:
             await note_lost(members)
             await _catch_up(members, name, roots.notes)
@@ -343,10 +349,19 @@ async def _enter(members: Members, roots: Roots) -> tuple[list[Disk], Verdict]:
     verdict = judge(known or (), found)
     if known is None and len(found) < len(members.children):
         return [], Verdict({}, {}, [])
+    for disk in known or ():
+        name = verdict.renamed.get(disk.id)
+        if name is not None and await is_one_of_several_copies(members, members.by_name[name]):
+            verdict.kept_out[name] = ONE_COPY + disk.name
+            del verdict.renamed[disk.id]
     copies = await second_copies(members, verdict.new) if verdict.new else {}
     verdict.kept_out |= {name: SAME_MIRROR + other for name, other in copies.items()}
     if known is None and copies:  # an id on one of them would be a difference between the copies of the mirror
         return [], verdict
+    awaited = {disk.name for disk in known or () if disk.id and disk.id not in found.values()} - members.by_name.keys()
+    for name in verdict.new:  # a mirror that is to take over a disk's id (see twins.py) gets no other one
+        if not found[name] and any(copy.name in awaited for copy in members.by_name[name].children):
+            verdict.kept_out.setdefault(name, NOT_MOUNTED)
     unmounted = await _unmounted(members, verdict.new, known, found)
     verdict.kept_out.update(dict.fromkeys(unmounted, NOT_MOUNTED))
     is_built_anew = roots.is_namespace_older or (known is None and any(found.values()))

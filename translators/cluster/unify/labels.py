@@ -17,6 +17,7 @@ MOVED_KEY = "trusted.volgraph.moved"
 
 _LABEL = struct.Struct(">B16sQq")
 _VERSION = 1
+_TIME_MAX = (1 << 63) - 1
 
 
 @define
@@ -29,7 +30,8 @@ class Label:
     mtime_ns: int = 0
 
     def encode(self) -> bytes:
-        return _LABEL.pack(_VERSION, bytes.fromhex(self.disk), self.size, self.mtime_ns)
+        mtime_ns = max(-_TIME_MAX, min(self.mtime_ns, _TIME_MAX))  # a disk takes times after the year 2262, too
+        return _LABEL.pack(_VERSION, bytes.fromhex(self.disk), self.size, mtime_ns)
 
     @classmethod
     def of(cls, members: Members, entry: LookedUp) -> Label | None:

@@ -15,8 +15,9 @@ from time import localtime, strftime
 
 import attrs
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Entry, Gfid, Iatt, Loc, Translator, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, Entry, Gfid, Iatt, Loc, State, Translator, fail
 from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.missed import CLOCKS_DIFFER_NS
 from volgraph.graph.whole_listing import entries_of
 
 from ..file_names import is_kept_version
@@ -44,7 +45,7 @@ class Finding:
     """`kind`: `stray`, `double` or `lost` for what is left to a person; `adopted` for a stray that was entered; `few`
     if files have fewer copies than their pattern asks for, with their number in `note`; `discarded` for a lost file of
     which the name was removed; `empty` for children without files while a namespace was built; `older` for a file that
-    has gone back in time with a disk that a person has accepted."""
+    has gone back in time, as with a disk that was restored."""
 
     kind: str
     path: bytes
@@ -121,6 +122,10 @@ class LookingOver:
     async def _look_to_adopt(self) -> bool:
         """Returns True if the namespace is empty. ENOTCONN: a disk is away, and its names would be missing."""
         members, was_trusted = self.members, self.members.namespace_trusted
+        if dead := [child.name for child in members.children if child.state is not State.UP]:
+            why = ", ".join(members.why_away(members.by_name[name]) for name in dead)
+            ways = f"bring it back; only if it is lost for good: leave {dead[0]} out of the spec"
+            raise fail(errno.ENOTCONN, f"{members.name}: {why} ({ways})")
         members.require_present_state(*members.nodes)
         is_new = await is_empty(members.namespace, members.own_call())
         members.namespace_trusted = True
@@ -219,7 +224,7 @@ class LookingOver:
             held = (await holders[0].lookup(members.own_call(), loc)).iatt
             if self.has_too_few is not None and held.is_file and self._is_wanted(path):
                 self._too_few += self.has_too_few(holders[0], loc.name)
-            if members.may_have_lost and label and labelled is holders[0] and held.mtime_ns < label.mtime_ns:
+            if label is not None and labelled is holders[0] and _is_older(held, label):
                 self._report("older", path, holders, f"{_version(held)}; the volume had {_version(label)}")
             if (
                 label is None
@@ -387,6 +392,11 @@ class LookingOver:
                 await free_names(members, (child,), new, (gfid,))
                 await child.rename(members.own_call(), old, new)
                 await write_label(members, gfid, child, (await child.lookup(members.own_call(), new)).iatt)
+
+
+def _is_older(file: Iatt, label: Label) -> bool:
+    """The copies of a mirror differ a little in the time of one write."""
+    return label.mtime_ns - file.mtime_ns > (0 if file.size != label.size else CLOCKS_DIFFER_NS)
 
 
 def _version(file: Iatt | Label) -> str:

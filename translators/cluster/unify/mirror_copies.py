@@ -1,7 +1,8 @@
-"""Two copies of one mirror cannot be two disks of a unify.
+"""Two copies of one mirror cannot be two disks of a unify, and one copy cannot stand for its mirror.
 
-They have the same files under the same gfids. A unify would take each file for one that is there twice, and empty one
-of the disks; and if one copy has missed changes, it might keep the old bytes.
+One copy alone may have old files, and no mirror is there to tell. Two have the same files under the same gfids. A
+unify would take each file for one that is there twice, and empty one of the disks; and if one copy has missed changes,
+it might keep the old bytes.
 """
 
 from __future__ import annotations
@@ -30,6 +31,12 @@ async def second_copies(members: Members, new: Collection[str]) -> dict[str, str
         else:
             copy_of |= {id: child.name for _, *everyone in ids for id in everyone}
     return found
+
+
+async def is_one_of_several_copies(members: Members, child: Translator) -> bool:
+    """Is the child a disk of a mirror that has other disks? A mirror itself shows no such ids."""
+    reply = await child.lookup(members.own_call({"list-xattr": 1}), ROOT_LOC)
+    return any(sum(map(any, everyone)) > 1 for _, *everyone in _ids_in_mirrors(reply.xdata))
 
 
 def _ids_in_mirrors(xattrs: Xdata | None) -> list[list[bytes]]:

@@ -25,7 +25,7 @@ def why_maybe_old(member: Translator) -> str:
     changes without the others."""
     for mirror in mirrors_in(member):
         copies = mirror.copies
-        wanted = {number for number in range(len(mirror.children)) if not mirror.known.is_forgotten(number)}
+        wanted = {number for number in range(len(mirror.children)) if not mirror.known.is_unlisted(number)}
         missing = sorted((wanted | copies.left_out) - copies.up)
         if missing and not copies.quorum.overlaps:
             name = copies.name_of(missing[0])

@@ -45,8 +45,10 @@ async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
         ours = {source.gfid} if target is None else {source.gfid, target.gfid}
         await free_names(members, movers, new, ours)
         await _owe(members, old, new, source, target)
-        if members.before_new_name is not None and source.holder is not None and source.iatt.is_file:
-            await members.before_new_name(source.holder, new.name)
+        if members.before_new_name is not None and source.entry.iatt.is_file:
+            holder = source.holder or members.child_with(source.label.disk if source.label else "")
+            if holder is not None:
+                await members.before_new_name(holder, new.name)
         return await _move(members, call, old, new, source, target, movers)
 
     return await change_names(members, (old, new), work)

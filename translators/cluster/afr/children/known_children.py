@@ -517,7 +517,11 @@ class KnownChildren:
 
     def is_forgotten(self, child: int) -> bool:
         """Whether a copy that is away is on no list of those that are here: a person has taken it out."""
-        return self._afr.children[child].state is State.DOWN and is_on_no_list(child, self.identities)
+        return self._afr.children[child].state is State.DOWN and self.is_unlisted(child)
+
+    def is_unlisted(self, child: int) -> bool:
+        """The same, also if a disk or an empty mount point stands in its place."""
+        return is_on_no_list(child, {other: each for other, each in self.identities.items() if other != child})
 
     @property
     def kept_out(self) -> set[int]:

@@ -16,8 +16,8 @@ from ..changelog import Keys
 from .comparing import device, xattrs_to_share
 from .report import difference
 
-NOTES = ("trusted.afr.", *KEPT_FROM_ABOVE)
-"""Their names begin so."""
+NOTES = ("trusted.afr.", "trusted.volgraph.disk", *KEPT_FROM_ABOVE)
+"""Their names begin so. The second is for the ids of a unify above: a disk had them before it got a twin."""
 
 
 @frozen
