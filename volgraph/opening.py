@@ -273,7 +273,9 @@ async def _may_be_old(node: Translator, missing: Translator) -> str:
     have taken some without it: the person has decided, and need not be told again."""
     from volgraph.translators.cluster.afr import Afr
 
-    if not isinstance(node, Afr) or node.copies.quorum.overlaps:
+    if not isinstance(node, Afr):
+        return _may_be_old_above(node)
+    if node.copies.quorum.overlaps:
         return ""
     from volgraph.translators.cluster.afr.children.advice import only_empty_ones, were_never_filled
     from volgraph.translators.cluster.afr.children.used_alone import has_missed_something, last_change
@@ -289,6 +291,20 @@ async def _may_be_old(node: Translator, missing: Translator) -> str:
         return if_used_alone(missing.name, " and ".join(here), await last_change(node))
     except OSError:  # a copy that cannot be asked
         return if_used_alone(missing.name, " and ".join(here), None)
+
+
+def _may_be_old_above(cluster: Translator) -> str:
+    """The same for a part of a GlusterFS volume that is one copy of a mirror. What the other copies have missed of the
+    part's files is on record on that part alone."""
+    from volgraph.translators.cluster.afr import Afr
+
+    for above in cluster.parents:
+        if not isinstance(above, Afr):
+            return _may_be_old_above(above)
+        others = [above.children[copy].name for copy in sorted(above.copies.up - above.choice.shared)]
+        if others and above.copies.index[cluster] in above.choice.shared:
+            return f"its files are read from {' and '.join(others)}, without changes that were not healed yet"
+    return ""
 
 
 def not_connected(graph: Graph, waited: float) -> OSError:

@@ -110,3 +110,25 @@ def test_an_older_file_of_the_same_size_is_not_read_from_the_cluster(mirror: Mir
         vol.utime("/f1", (10**9, 10**9))
     with volgraph.open_sync(mirror.spec) as vol, pytest.raises(OSError, match="differ"):
         vol.read_bytes("/f1")
+
+
+@pytest.mark.parametrize("brick", [0, 1])
+def test_all_files_are_listed_and_read_while_a_brick_is_dead(
+    mirror: Mirror, brick: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    mirror.volume.kill_brick(brick)
+    assert main(["cp", "-r", f"{mirror.spec}:/", str(tmp_path / "out")]) == 0
+    assert "its files are read from local, without changes that were not healed yet" in caplog.text
+    assert {file.read_bytes() for file in (tmp_path / "out").rglob("f*")} == {name.encode() for name in NAMES}
+
+    mirror.volume.start()
+    assert main(["status", "--check", mirror.spec]) == 0
+
+
+def test_a_local_disk_that_has_missed_names_does_not_complete_a_listing(mirror: Mirror) -> None:
+    with mirror.without_local_disk() as vol:
+        for number in range(12):
+            vol.write_bytes(f"/new{number}", b"")
+    mirror.volume.kill_brick(1)
+    with volgraph.open_sync(mirror.spec) as vol, pytest.raises(OSError, match="may have more of its files"):
+        vol.listdir("/")

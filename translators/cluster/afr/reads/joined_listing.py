@@ -7,7 +7,9 @@ volume has removed. Those are on record, and are not listed.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 
 import attrs
 
@@ -17,7 +19,7 @@ from volgraph.graph.lazy_attrs import define
 from ..changelog import Kind
 from ..on_record import OnRecord, missed_by_copies
 from ..replica_set import ReplicaSet
-from .inspecting import ABSENT, copies_of, look
+from .inspecting import ABSENT, copies_of, look, readable_copies
 from .listing import HIDDEN, entries_of
 from .lookup import lookup
 from .missing_names import owe_names
@@ -94,7 +96,25 @@ class JoinedListing:
     async def _next(self, fd: Fd, offset: int, ask: Ask) -> Entries:
         afr = self.afr
         others = afr.copies.known_readable(fd.gfid) or afr.copies.up
-        return await afr.laggards.ask_one(self.first, lambda child: ask(child, offset), others)
+        try:
+            return await afr.laggards.ask_one(self.first, lambda child: ask(child, offset), others)
+        except OSError as error:
+            if error.errno != errno.ENOTCONN or not await self._has_other_copy_the_rest(fd.gfid):
+                raise
+            return Entries([], end=True)
+
+    async def _has_other_copy_the_rest(self, gfid: Gfid) -> bool:
+        """A distributed volume of which a brick is away lists what it has, and then fails. If another good copy lists
+        all, the rest of the names comes from there."""
+        afr = self.afr
+        if self.first not in afr.choice.shared & afr.copies.up or afr.strict_reads or self._seen is None:
+            return False
+        self.ask_others(gfid)
+        for child in sorted(await readable_copies(afr, afr.copies.own_call(), gfid) & self._asked.keys()):
+            with suppress(OSError):
+                await self._asked[child]
+                return True
+        return False
 
     def ended(self, offset: int) -> bool:
         """True if the first copy has no names behind this offset."""
