@@ -87,7 +87,9 @@ def test_nothing_is_decided_by_a_mirror_whose_newer_disk_may_be_away(run: Run, c
 
 def test_a_file_is_not_called_lost_while_the_copy_is_away_that_may_have_it(run: Run) -> None:
     only_the_older_copy_is_here()
-    assert "--discard" not in run("heal", "home.vol")[1]
+    told = run("heal", "home.vol")[1]
+    assert "stray        /removed.jpg" in told, "the heal has looked at the files"
+    assert "--discard" not in told
 
 
 def test_a_mirror_is_drained_once_its_dead_disk_is_forgotten(run: Run) -> None:
@@ -182,7 +184,8 @@ def test_a_single_disk_gets_a_twin(run: Run, copies: tuple[str, str]) -> None:
 
     assert run("status", "--check", "home.vol")[0] == 0
     os.rename("black", "black.away")
-    assert run("cat", "home.vol:/a.txt")[1].startswith("a")
+    with volgraph.open_sync("home.vol") as vol:
+        assert (vol.read_bytes("/a.txt"), vol.read_bytes("/b.txt")) == (b"a", b"b")
 
 
 def test_the_files_are_named_that_go_back_in_time_with_a_restored_disk(run: Run) -> None:

@@ -75,8 +75,8 @@ async def fsetattr(members: Members, call: Call, fd: Fd, new: NewAttributes) -> 
 async def _labelled(
     members: Members, place: Translator, gfid: Gfid, new: NewAttributes, change: Awaitable[Changed]
 ) -> Changed:
-    """The label gets a new size or time, too: rsync sets the time after it has closed the file. That is done while the
-    file cannot move, as the label also names its disk."""
+    """Write a new size or time into the label, too: rsync sets the time after it has closed the file. The caller keeps
+    the file from moving meanwhile, or the label would name a disk that the file has left."""
     changed = await change
     if place is not members.namespace and (new.mtime_ns is not None or new.size is not None):
         with suppress(OSError):

@@ -148,7 +148,7 @@ async def balance(
         await _begin(members)
         for child in members.children_up:
             if why := why_maybe_old(child):
-                moved.left.append(Left(b"/", f"no file leaves {child.name}: {why}"))
+                moved.left.append(Left(b"/", why))
             elif child.name not in members.draining:
                 balancing = Balancing(scheduler, child, fewer_copies)
                 await Moving(members, child, balancing.targets, placed, report, moved, at_once=1).run()

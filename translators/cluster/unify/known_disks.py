@@ -7,6 +7,8 @@ children. They are compared each time that a member comes up:
 |---|---|---|
 | has an id | has the id | takes part, also under another name than before |
 | has an id, and an old milestone | has the id | is kept out until a person accepts it (see milestones.py) |
+| has an id, and is one disk of a mirror | has the id under another name | is kept out until a person accepts it |
+| has no id, but one of its copies has | has that id | takes over the id (see twins.py) |
 | has no id, or another one | has the name | is kept out until a person accepts it: not mounted, or replaced |
 | has no id, or another one | lacks the name | is new, and gets an id |
 
@@ -170,7 +172,7 @@ async def recognise(members: Members) -> None:
 
 
 async def _with_twins(members: Members, roots: Roots) -> Roots:
-    """The roots, after each mirror has got its id that stands in the place of a disk (see twins.py)."""
+    """Give each mirror that stands in the place of a disk the id of that disk. Returns the roots as they are then."""
     for name in [name for name, id in roots.found.items() if not id]:
         away = [disk for disk in roots.known or () if disk.id and disk.id not in roots.found.values()]
         missed = [disk.id for disk in away if disk.name == name or disk.name not in members.by_name]

@@ -179,7 +179,7 @@ class Members:
                 raise fail(errno.ENOTCONN, f"{self.name}: {', '.join(map(self.why_away, away))}")
 
     def require_present_state(self, *nodes: Translator) -> None:
-        """The same, and also ENOTCONN if one of them is a mirror that may show an old state."""
+        """ENOTCONN unless all these nodes take part, and none is a mirror that may show an old state."""
         self.require_up(*nodes)
         for why in filter(None, map(why_maybe_old, nodes)):
             raise OSError(errno.ENOTCONN, "nothing is done", why)

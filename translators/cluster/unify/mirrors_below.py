@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def mirrors_in(member: Translator) -> list[Afr]:
-    """Those that are up, the lowest first."""
+    """The mirrors in a member that are up, the lowest first."""
     if not member.below:
         return []
     from volgraph.translators.cluster.afr import Afr  # here: many volumes have none

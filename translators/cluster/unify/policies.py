@@ -114,6 +114,7 @@ def near_first(
 def by_pattern(
     cases: Sequence[Case], rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random
 ) -> Sequence[Room]:
+    """By free space, among the children that the patterns name for this file."""
     group = group_for(cases, [room.name for room in rooms], name)
     return by_free_space([room for room in rooms if room.name in group], name, directory, chance)
 
@@ -149,7 +150,7 @@ class Case:
     children: tuple[str, ...]
 
     def fits(self, name: bytes) -> bool:
-        """Also if the name does that the file is about to get: a file that is renamed stays on its child."""
+        """The name to come counts, too: a file stays on its child when it is renamed."""
         return fits(name, self.pattern) or fits(name_to_come(name), self.pattern)
 
 

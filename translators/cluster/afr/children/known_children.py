@@ -520,7 +520,7 @@ class KnownChildren:
         return self._afr.children[child].state is State.DOWN and self.is_unlisted(child)
 
     def is_unlisted(self, child: int) -> bool:
-        """The same, also if a disk or an empty mount point stands in its place."""
+        """Whether no other copy lists this one. A disk or an empty mount point may still stand in its place."""
         return is_on_no_list(child, {other: each for other, each in self.identities.items() if other != child})
 
     @property

@@ -99,11 +99,11 @@ class JoinedListing:
         try:
             return await afr.laggards.ask_one(self.first, lambda child: ask(child, offset), others)
         except OSError as error:
-            if error.errno != errno.ENOTCONN or not await self._has_other_copy_the_rest(fd.gfid):
+            if error.errno != errno.ENOTCONN or not await self._other_copy_has_the_rest(fd.gfid):
                 raise
             return Entries([], end=True)
 
-    async def _has_other_copy_the_rest(self, gfid: Gfid) -> bool:
+    async def _other_copy_has_the_rest(self, gfid: Gfid) -> bool:
         """A distributed volume of which a brick is away lists what it has, and then fails. If another good copy lists
         all, the rest of the names comes from there."""
         afr = self.afr
