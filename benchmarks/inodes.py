@@ -45,6 +45,7 @@ class MadeUpDisk(Disk):
     like: os.stat_result = attrs.field(factory=lambda: os.stat("/"))
 
     def stat(self, name: Any, *, dir_fd: int | None = None, follow_symlinks: bool = True) -> os.stat_result:
+        name = os.fsencode(name)
         if name.startswith(_FOLDER):
             return self._numbered(int(name[-8:], 16))
         if len(name) == 8 and name.startswith(b"000"):

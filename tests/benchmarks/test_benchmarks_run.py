@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.inodes import as_row
+from benchmarks.inodes import as_row, by_name, touched
 
 ROOT = Path(__file__).parents[2]
 
@@ -148,6 +148,13 @@ def test_a_curve_of_memory_is_told_and_judged(tmp_path: Path) -> None:
         assert [point.partition(":")[0] for point in row["figure"].split("  ")] == ["100", "200"]
         assert f"  {name} " in printed
         assert row["met"] is True, "so few objects take next to nothing"
+
+
+@pytest.mark.anyio
+async def test_the_made_up_disk_passes_the_health_check_that_comes_in_a_long_run(tmp_path: Path) -> None:
+    async with touched(str(tmp_path), by_name) as graph:
+        await graph.top.check_health()
+        await by_name(graph, 0, 3)
 
 
 def test_memory_that_grows_with_every_object_misses_its_bound() -> None:
