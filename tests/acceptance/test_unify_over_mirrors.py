@@ -92,6 +92,30 @@ def test_a_file_is_not_called_lost_while_the_copy_is_away_that_may_have_it(run: 
     assert "--discard" not in told
 
 
+def test_a_heal_does_not_go_by_names_whose_newer_copy_may_be_away(run: Run) -> None:
+    bricks = "".join(volume(name, "storage/posix", {"directory": name}) for name in ("red", "blue", "black"))
+    top = volume("home", "cluster/unify", {"namespace": "names"}, "black")
+    Path("home.vol").write_text(bricks + volume("names", "cluster/afr", {}, "red", "blue") + top)
+    put(moved_txt=b"moved")
+    put(edited_jpg=b"old", removed_jpg=b"removed")
+    os.rename("red", "red.away")
+    put(edited_jpg=b"edited", new_jpg=b"new")
+    assert run("mv", "home.vol:/moved.txt", "home.vol:/here.txt")[0] == run("rm", "home.vol:/removed.jpg")[0] == 0
+    os.rename("blue", "blue.away")
+    os.rename("red.away", "red")
+
+    status, told = run("heal", "home.vol")
+    assert status == 1
+    assert "not compared with the disks, as names works without blue" in told
+    assert "heal --forget blue" in told
+    assert "--adopt" not in told
+    assert "--discard" not in told
+    assert disks_with("here.txt") == {"black"}
+
+    os.rename("blue.away", "blue")
+    assert run("heal", "home.vol")[0] == 0, "and no conflict is left"
+
+
 def test_a_mirror_is_drained_once_its_dead_disk_is_forgotten(run: Run) -> None:
     put(a_jpg=b"a")
     shutil.rmtree("blue")

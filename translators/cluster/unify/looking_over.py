@@ -95,6 +95,9 @@ class LookingOver:
             with suppress(OSError):  # a mover is at work
                 async with only_mover(members):
                     await clear_staging(members)
+        if why := why_maybe_old(members.namespace):  # files would get their old names back, and new ones seem strays
+            self._report("failed", self.below, note=f"the names are not compared with the disks, as {why}")
+            return self.found
         todo = [(ROOT_GFID, b"/")]
         while todo:
             gfid, path = todo.pop()
