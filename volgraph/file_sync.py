@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeAlias, TypeVar, cast
 
 from volgraph.graph.lazy_attrs import frozen
 
@@ -258,6 +258,15 @@ def unchanging(data: ReadableBuffer) -> Iterator[bytes]:
         yield bytes(view[start : start + IO_BYTES_MAX])
 
 
+class Writer(io.BufferedWriter):
+    """A buffer without a `name`. pandas 2 opens a buffer anew by its name, on the local disk: it would leave this file
+    empty, and write over another one."""
+
+    @property
+    def name(self) -> NoReturn:
+        raise AttributeError("programs would take the name of this file for a local one: it is in file.raw.name")
+
+
 def buffered(make: Callable[[FileSync, int], R], raw: FileSync, size: int) -> R:
     """Put a buffer over a file. `io` asks the file for its position, and takes any error, also Ctrl-C, for a file that
     has none. So no function of Python answers."""
@@ -314,7 +323,8 @@ class Layers:
     def over(self, raw: FileSync) -> FileSync | BufferedFile | io.TextIOWrapper:
         if not self.buffer:
             return raw
-        kind = io.BufferedRandom if "+" in self.mode else io.BufferedReader if raw.readable() else io.BufferedWriter
+        writer = Writer if self.encoding is None else io.BufferedWriter
+        kind = io.BufferedRandom if "+" in self.mode else io.BufferedReader if raw.readable() else writer
         buffer = cast(BufferedFile, buffered(kind, raw, self.buffer))
         if self.encoding is None:
             return buffer

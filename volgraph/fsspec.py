@@ -44,6 +44,7 @@ from .fsspec_files import (
 )
 from .fsspec_names import FileSystemNames
 from .fsspec_options import OPTIONS, usable
+from .fsspec_order import CopiesInOrder
 from .fsspec_paths import PROTOCOL, SpecOfUrl, divided, is_same, spec_of_chain, url_of, whole
 from .fsspec_removed import Removed
 from .fsspec_transactions import WholeTransaction, started_by_hand, transaction_of
@@ -117,6 +118,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         self.spec = os.fspath(spec)
         self.auto_mkdir = auto_mkdir
         self._how = (top, wait, tuple(sorted((params or {}).items())))
+        self._copies = CopiesInOrder()
         self._strip_protocol = self._path_here  # type: ignore[method-assign]
 
     def __repr__(self) -> str:
@@ -202,7 +204,10 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
             return entry
         if transaction.pending.is_removed(entry):
             return None
-        return transaction.pending.listed_as(entry) if self.asynchronous else entry
+        if self.asynchronous:
+            return transaction.pending.listed_as(entry)
+        transaction.pending.was_listed(entry)
+        return entry
 
     # --- URLs ------------------------------------------------------------------------------------------------------
 
@@ -361,6 +366,10 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     @on_its_loop
     async def _cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
+        async with self._copies.turn(*self._strip_protocol([path1, path2])):
+            await self._copy_inside(path1, path2)
+
+    async def _copy_inside(self, path1: str, path2: str) -> None:
         if self._intrans:
             self.transaction.pending.refuse_to_use(self._strip_protocol(path1))
         data = await self._small(path1)
@@ -398,6 +407,10 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
     async def _put_file(
         self, lpath: str, rpath: str, mode: str = "overwrite", callback: Any = DEFAULT_CALLBACK, **kwargs: Any
     ) -> None:
+        async with self._copies.turn(self._strip_protocol(rpath)):
+            await self._copy_in(lpath, rpath, mode, callback)
+
+    async def _copy_in(self, lpath: str, rpath: str, mode: str, callback: Any) -> None:
         if os.path.isdir(lpath):
             await self._makedirs(rpath, exist_ok=True)
             return
@@ -416,7 +429,10 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     @on_its_loop
     async def _get_file(self, rpath: str, lpath: Any, callback: Any = DEFAULT_CALLBACK, **kwargs: Any) -> None:
-        rpath = self._seen(self._strip_protocol(rpath))
+        async with self._copies.turn(("local", id(lpath) if isfilelike(lpath) else os.path.abspath(lpath))):
+            await self._copy_out(self._seen(self._strip_protocol(rpath)), lpath, callback)
+
+    async def _copy_out(self, rpath: str, lpath: Any, callback: Any) -> None:
         data = await self._small(rpath)
         if data is None:
             os.makedirs(lpath, exist_ok=True)

@@ -13,7 +13,7 @@ from functools import cache
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
-from .file_sync import BUFFER_BYTES, buffered, layers_above
+from .file_sync import BUFFER_BYTES, Writer, buffered, layers_above
 from .files import IO_BYTES_MAX, File
 from .fsspec_volumes import SharedVolume
 from .volume import Volume
@@ -23,6 +23,11 @@ if TYPE_CHECKING:
     from .fsspec import VolumeFileSystem
 
 R = TypeVar("R")
+
+WRITTEN_UNSEEN = (
+    "Was written in this transaction already, though no listing shows it before the end: write it once, or use a"
+    " transaction for each step"
+)
 
 
 class Reader(io.BufferedReader):
@@ -79,6 +84,8 @@ class Held:
     is_whole = False
     """There is something to commit. Otherwise the file was never handed to the program."""
     file: Uncommitted | None = None
+    seems_free = False
+    """The transaction has written this path before, and a listing has not shown that."""
     _is_gone = False
 
     def __init__(self, shared: SharedVolume, volume: VolumeSync, path: str, mode: str) -> None:
@@ -87,8 +94,11 @@ class Held:
         self.temp = hidden_beside(path)
 
     async def check(self) -> None:
-        """EEXIST EISDIR, as if the file were written now."""
+        """EEXIST EISDIR, as if the file were written now. EEXIST also if the program may take the name for a free one:
+        the second of two appends of dask would replace the part that the first one has written."""
         volume = self.volume._wrapped
+        if self.seems_free and "a" not in self.mode and not await volume.exists(self.path):
+            raise FileExistsError(errno.EEXIST, WRITTEN_UNSEEN, self.path)
         if "x" in self.mode and await volume.exists(self.path):
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), self.path)
         if await volume.isdir(self.path):
@@ -138,7 +148,7 @@ def close_whole(held: Iterable[Held]) -> None:
         layer.close()
 
 
-class Uncommitted(io.BufferedWriter):
+class Uncommitted(Writer):
     """An open file of a transaction."""
 
     def __init__(self, held: Held, making: Coroutine[Any, Any, File]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from glob import has_magic
+from pathlib import PurePosixPath
 from stat import S_ISDIR, S_ISLNK
 from typing import Any
 
@@ -12,9 +13,11 @@ from fsspec.asyn import AsyncFileSystem
 from fsspec.utils import other_paths, stringify_path
 
 from .fsspec_calls import on_its_loop
-from .fsspec_paths import looks_like_a_pattern, one_file, outermost, refuse_loss
+from .fsspec_paths import looks_like_a_pattern, one_file, only_stars, outermost, refuse_loss
 from .volume import Volume
 from .volume_sync import VolumeSync
+
+ONLY_A_STAR = "No such file or directory (only * makes a removal a pattern; else write fs.rm(fs.glob(pattern)))"
 
 
 class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no types
@@ -71,7 +74,7 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         root."""
         if path == "":
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-        found = await self._expand_path(path, recursive and maxdepth is not None, maxdepth)
+        found = await self._to_remove(path, recursive and maxdepth is not None, maxdepth)
         for each in outermost(found) if maxdepth is None else reversed(found):
             if not recursive or not await self._is_directory(each):
                 await self._rm_file(each)
@@ -83,6 +86,37 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
                     await self._set_aside(top)
             else:
                 await self._vol.rmtree(each)
+
+    async def _to_remove(self, path: Any, recursive: bool, maxdepth: int | None) -> list[str]:
+        """As `_expand_path`, with two rules against the loss of files that were not meant:
+
+        - Only `*` makes a pattern. zarr removes names that are not there, and `run[1]` must not mean `run1`.
+        - Neither a pattern nor `recursive` leads through a symlink.
+        """
+        path = stringify_path(path)
+        found: set[str] = set()
+        for each in self._strip_protocol([path] if isinstance(path, str) else list(path)):
+            is_there = has_magic(each) and await self._is_there(each)
+            is_name = is_there or "*" not in each
+            try:
+                if is_name and has_magic(each) and not is_there:
+                    raise FileNotFoundError(errno.ENOENT, ONLY_A_STAR, each)
+                meant = await self._expand_path(each if is_name else only_stars(each), recursive, maxdepth, is_name)
+            except FileNotFoundError:
+                if isinstance(path, str) or not (has_magic(each) or recursive):
+                    raise
+                continue
+            given = os.path.dirname(each if is_name else each.partition("*")[0])
+            found.update(await self._without_those_behind_links(meant, given))
+        if not found:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
+        return sorted(found)
+
+    async def _without_those_behind_links(self, paths: list[str], given: str) -> list[str]:
+        """`given`: the directory that the caller has named. Symlinks on the way there are meant."""
+        passed = {str(above) for path in paths for above in PurePosixPath(path).parents if len(str(above)) > len(given)}
+        links = {each for each in passed if S_ISLNK((await self._vol.lstat(each)).st_mode)}
+        return [path for path in paths if not links or links.isdisjoint(map(str, PurePosixPath(path).parents))]
 
     @on_its_loop
     async def _mv(self, path1: Any, path2: Any, **kwargs: Any) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterable
-from glob import has_magic
+from glob import escape, has_magic
 from pathlib import PurePosixPath
 
 from .fetching import SCHEME
@@ -77,6 +77,11 @@ def outermost(paths: Iterable[str]) -> list[str]:
 
 def looks_like_a_pattern(path: object) -> bool:
     return isinstance(path, str) and has_magic(path)
+
+
+def only_stars(pattern: str) -> str:
+    """The pattern in which `?` and `[` stand for themselves."""
+    return "*".join(map(escape, pattern.split("*")))
 
 
 def one_file(source: str, target: str, is_directory: bool) -> tuple[list[str], list[str]]:

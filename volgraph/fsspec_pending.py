@@ -15,9 +15,12 @@ class Pending:
         self._removed: list[Removed] = []
         self._removed_temps: set[str] = set()
         self._written_temps: dict[str, Held] = {}
+        self._unlisted: set[Held] = set()
+        """Those of which a listing has shown only the hidden name."""
 
     def add(self, change: Held | Removed) -> None:
         if isinstance(change, Held):
+            change.seems_free = not self._unlisted.isdisjoint(self._at(change.path))
             self._written.setdefault(change.path, []).append(change)
             self._written_temps[change.temp] = change
         else:
@@ -27,6 +30,8 @@ class Pending:
     def has_removed(self, removed: Removed) -> None:
         """What was written there before counts no more."""
         removed.written = self._within(removed.path) if removed.is_directory else self._at(removed.path)
+        if (held := self._written_temps.get(removed.path)) is not None and held.is_whole:  # as a listing has named it
+            removed.written.append(held)
         for each in removed.written:
             each.is_whole = False
 
@@ -37,6 +42,11 @@ class Pending:
         for waiting in [each.path for each in self._within(path)] + [each.path for each in removed]:
             later = "Is changed at the end of the transaction: move or copy it after that"
             raise OSError(errno.EOPNOTSUPP, later, waiting)
+
+    def was_listed(self, entry: str) -> None:
+        """The block has seen this entry of a directory, by its name on the volume."""
+        if (held := self._written_temps.get(entry)) is not None:
+            self._unlisted.add(held)
 
     def is_removed(self, temp: str) -> bool:
         return temp in self._removed_temps

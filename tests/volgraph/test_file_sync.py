@@ -90,7 +90,9 @@ def test_a_file_says_and_does_what_one_of_python_does(
 
     def used(file: io.IOBase) -> list[object]:
         told: list[object] = [file.tell(), file.readable(), file.writable(), file.seekable(), file.isatty(), file.mode]  # type: ignore[attr-defined]
-        told.append(type(file) if buffering else isinstance(file, io.RawIOBase))
+        told += [
+            isinstance(file, kind) for kind in (io.RawIOBase, io.BufferedReader, io.BufferedWriter, io.BufferedRandom)
+        ]
         if file.writable():
             file.seek(2)
             file.writelines([b"x\n", b"y"])

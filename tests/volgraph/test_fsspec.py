@@ -602,6 +602,61 @@ def test_a_removal_takes_no_more_than_it_was_told(fs: VolumeFileSystem) -> None:
     assert fs.find("/") == ["/a"]
 
 
+@pytest.mark.parametrize("missing", ["/run[1]", "/run?", "/run[1]/f", "/run[1]/*", ["/run[1]"], "/run[0-9]*"])
+def test_only_a_star_makes_a_removal_a_pattern(fs: VolumeFileSystem, missing: str | list[str]) -> None:
+    """zarr removes the name of a new array, and that of each chunk of zeros, without a look whether it is there."""
+    fs.pipe("/run1/f", b"")
+    with pytest.raises(FileNotFoundError):
+        fs.rm(missing, recursive=True)
+    fs.pipe("/run[1]/g", b"")
+    fs.rm("/run[1]/*")
+    assert fs.find("/") == ["/run1/f"]
+    with pytest.raises(FileNotFoundError, match=re.escape("fs.rm(fs.glob(pattern))")):
+        fs.rm("/run1/?")
+    fs.rm(fs.glob("/run1/?"))
+    assert fs.find("/") == []
+
+
+@pytest.mark.parametrize(
+    ("path", "maxdepth"), [("/t", 3), ("/t/link", 3), ("/t/**/x", None), ("/t/*/x", None), ("/*", 5), ("/t/**", None)]
+)
+def test_a_removal_goes_through_no_symlink_that_it_finds(fs: VolumeFileSystem, path: str, maxdepth: int | None) -> None:
+    fs.pipe({"/in/keep/x": b"", "/in/d/t/own/x": b""})
+    fs.symlink("/in/keep", "/in/d/t/link")
+    fs.symlink("/in/d", "/named")
+    before = fs.find("/in/d")
+
+    fs.rm(f"/named{path}", recursive=True, maxdepth=maxdepth)
+    assert fs.exists("/in/keep/x")
+    assert fs.find("/in/d") != before
+
+
+def test_copies_that_share_a_path_are_made_in_their_order(fs: VolumeFileSystem, tmp_path: Path) -> None:
+    data = {name: name.encode() * (300_000 - number) for number, name in enumerate(("/0", "/1", "/2"))}
+    for _ in range(5):
+        fs.pipe(data)
+        fs.cp(["/1", "/0"], ["/2", "/1"])
+        assert fs.cat(["/1", "/2"]) == {"/1": data["/0"], "/2": data["/1"]}
+
+    fs.pipe({"/long": bytes(3 << 20), "/short": b"short"})
+    fs.cp(["/long", "/short"], ["/one"] * 2)
+    fs.get(["/long", "/long", "/short"], [f"{tmp_path}/long", *[f"{tmp_path}/one"] * 2])
+    fs.put([f"{tmp_path}/long", f"{tmp_path}/one"], ["/put"] * 2)
+    assert [fs.cat("/one"), (tmp_path / "one").read_bytes(), fs.cat("/put")] == [b"short"] * 3
+
+
+def test_a_file_that_is_written_has_no_name_that_pandas_2_would_open_on_the_local_disk(fs: VolumeFileSystem) -> None:
+    with fs.transaction, fs.open("/held", "wb") as held:
+        assert not hasattr(held, "name")
+    with fs.open("/a", "wb") as plain, fs.volume.open("/b", "wb", buffering=-1) as own:
+        assert not hasattr(plain, "name")
+        assert not hasattr(own, "name")
+        assert own.raw.name == "/b"
+        assert "Writer" in repr(own)
+    with fs.volume.open("/c", "wt") as text:
+        assert text.name == "/c"
+
+
 def test_a_name_that_exists_is_no_pattern(fs: VolumeFileSystem, tmp_path: Path) -> None:
     """`report[1].csv` is what browsers call a second download; as a pattern it means `report1.csv`."""
     (tmp_path / "x[1]").write_bytes(b"own")

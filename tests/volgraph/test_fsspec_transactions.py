@@ -147,6 +147,31 @@ def test_the_threads_of_pyarrow_work_for_the_thread_that_has_called_it(fs: Volum
     assert contents(fs) == old | {path.replace("table", "other"): data for path, data in old.items()}
 
 
+def test_a_part_is_replaced_twice_by_pyarrow(fs: VolumeFileSystem) -> None:
+    how = {"format": "ipc", "filesystem": fs}
+    with fs.transaction:
+        for number in (1, 2):
+            named = {"basename_template": f"{number}-{{i}}", "existing_data_behavior": "delete_matching"}
+            pyarrow.dataset.write_dataset(pyarrow.table({"n": [number]}), "table", **how, **named)
+    assert fs.find("/") == ["/table/2-0"]
+
+
+def test_a_new_file_is_not_written_over_because_a_listing_did_not_show_it(fs: VolumeFileSystem) -> None:
+    def append(data: bytes) -> None:
+        """As dask does."""
+        number = len(fs.glob("/table/part.*"))
+        fs.pipe(f"/table/part.{number}", data)
+        fs.pipe("/table/summary", data)
+
+    append(b"first")
+    with fs.transaction:
+        append(b"second")
+        with pytest.raises(FileExistsError, match="use a transaction for each step"):
+            append(b"third")
+        fs.pipe("/table/summary", b"again")
+    assert contents(fs) == {"/table/part.0": b"first", "/table/part.1": b"second", "/table/summary": b"again"}
+
+
 def test_zarr_takes_part_and_reads_what_it_has_written(fs: VolumeFileSystem) -> None:
     where = {"store": "volgraph:///z", "storage_options": {"spec": MEMORY}}
 

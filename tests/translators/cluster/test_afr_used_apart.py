@@ -320,6 +320,25 @@ def test_people_are_told_of_folders_that_were_joined_and_of_a_move_that_was_undo
     assert told_after("only 0; rename q s") == []
 
 
+def test_people_are_told_of_a_file_that_each_disk_has_replaced_with_others() -> None:
+    """As pyarrow replaces a part of a table: each time under a new name."""
+    told = "1: b0 and b1 have each put other names in its place: now all are here"
+    assert told_after("only 0; unlink q/1; write q/x; only 1; unlink q/1; write q/y") == [f"/q: {told}"]
+    assert told_after("only 0; unlink q/1; write q/x; only 1; unlink q/2; write q/y") == []
+    assert told_after("only 0; unlink q/1; write q/x; only 1; unlink q/1") == []
+
+
+def test_a_heal_in_the_background_logs_what_it_has_joined(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    history = "only 0; mkdir p/r/s; only 1; mkdir p/r/s"
+    after(history)
+    assert "has healed" not in caplog.text, "a person who has asked for the heal reads its report"
+    monkeypatch.setattr(Afr, "heal", lambda afr, full: afr.crawler.heal(None, full))
+    after(history)
+    assert "mirror has healed /p/r (s: it was also made on b1: now it has the names of both)" in caplog.messages
+
+
 @pytest.mark.parametrize(
     "history",
     [

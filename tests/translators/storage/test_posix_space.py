@@ -327,6 +327,19 @@ async def test_the_disk_is_asked_once_a_second_at_most(tmp_path: Path, mode: str
         assert disk.asked == 3
 
 
+async def test_room_that_a_removal_has_made_is_used_at_once(tmp_path: Path, mode: str) -> None:
+    seams, disk, clock = filling_seams()
+    async with running(tmp_path, mode, seams, reserve="40960") as hand:
+        await hand.file(b"large")
+        disk.free = 9
+        clock.now += 1.0
+        with fails(errno.ENOSPC):
+            await hand.file(b"small")
+        await hand.brick.unlink(hand.call(), Loc(parent=ROOT_GFID, name=b"large"))
+        disk.free = 10
+        await hand.file(b"small")
+
+
 async def test_writes_notice_a_full_disk_within_a_mebibyte(tmp_path: Path, mode: str) -> None:
     seams, disk, clock = filling_seams()
     async with running(tmp_path, mode, seams, reserve="1%") as hand:

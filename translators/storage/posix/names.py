@@ -240,6 +240,7 @@ class NameFops:
         found, parent_fd = self._to_remove(call, loc)
         if found.is_dir:
             raise fail(errno.EISDIR, os.fsdecode(loc.name))
+        self.node.brick.reserve.freed()
         xdata = self._stood(call, found) if call.xdata else None
         if call.xdata and "get-link-count" in call.xdata:
             xdata = {"get-link-count": found.names_left, **(xdata or {})}

@@ -18,7 +18,7 @@ from volgraph.graph.seams import Clock
 from .spare_room import SpareRoom
 
 LOOK_SECONDS = 1.0
-"""The shortest time between two looks at the free space."""
+"""The shortest time between two looks at the free space, unless a file was removed from a full disk."""
 CREDIT = 1 << 20
 WRITE_COST = 4096
 """Reading the clock costs as much as a small write. So it is read once for this many bytes, to which each write adds
@@ -68,6 +68,11 @@ class Reserve:
         """A caller has asked for the free space, as `volgraph status` does. Another program may have filled the disk
         since the last look, or made room."""
         self._full = self._is_full(space)
+
+    def freed(self) -> None:
+        """A file was removed. A person who has made room tries again at once."""
+        if self._full:
+            self._next_look = -math.inf
 
     def written(self, call: Call, size: int) -> None:
         """Called before a write of this many bytes. ENOSPC."""

@@ -6,7 +6,9 @@ They are found in the indices that bricks keep, or by a walk through the whole t
 from __future__ import annotations
 
 import errno
+import logging
 import math
+import os
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -75,8 +77,11 @@ from .turns import Turns
 from .unbroken import STAYS_SECONDS, to_its_end
 from .versions import forget_removed_versions
 from .waiting import is_conflict, marked_copies
+from .whereabouts import path_of_directory
 
 R = TypeVar("R")
+
+log = logging.getLogger("volgraph.afr")
 
 UNDER_CHANGE = "glusterfs.xattrop_dirty_gfid"
 INDICES = ("glusterfs.xattrop_index_gfid", UNDER_CHANGE)
@@ -615,8 +620,13 @@ class Crawler:
         item.damaged = self._named(tuple(map(healing.name, sorted(damaged))))
         item.blamed = self._named(tuple(sorted({*item.blamed, *item.damaged})))
         item.came_back = (*self._came_back_before.pop(gfid, ()), *item.came_back)
-        if result is Result.HEALED:
-            reason = "; ".join(filter(None, (healing.because, *run.remarks.pop(gfid, ())[:NAMES_IN_MESSAGE])))
+        if result in (Result.HEALED, Result.SPLIT):
+            remarks = run.remarks.pop(gfid, [])[:NAMES_IN_MESSAGE]
+            if result is Result.HEALED:
+                reason = "; ".join(filter(None, (healing.because, *remarks)))
+            if remarks and not (result is Result.HEALED and run.is_asked_for):  # no person reads them in a report
+                path = item.path or await path_of_directory(self.afr, gfid) or b"a directory"
+                log.warning("%s has healed %s (%s)", self.afr.name, os.fsdecode(path), "; ".join(remarks))
         item.reason, item.conflicts = reason, conflicts
         run.note(result, item)
         if gfid in run.unhealed and gfid not in run.waiting and healing.may_be_directory:

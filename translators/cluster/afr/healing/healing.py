@@ -145,7 +145,7 @@ class Run:
     ranks: Sequence[int] = ()
     """The children in the order in which they become the leaders of directories."""
     remarks: dict[Gfid, list[str]] = attrs.field(factory=dict)
-    """For people, by directory: the directories that the heal has joined, and the moves that it has undone."""
+    """For people, by directory: what the heal has joined, and the moves that it has undone."""
     searches_places: bool = False
     """The trees are searched for such directories. That takes long, so it is done only if nothing else helps."""
     made: dict[Gfid, set[int]] = attrs.field(factory=dict)
@@ -274,7 +274,9 @@ class Healing:
 
     def remark(self, name: bytes, text: str) -> None:
         """Tell people what has become of a name in this directory."""
-        self.run.remarks.setdefault(self.gfid, []).append(f"{name.decode(errors='replace')}: {text}")
+        told, remarks = f"{name.decode(errors='replace')}: {text}", self.run.remarks.setdefault(self.gfid, [])
+        if told not in remarks:  # from an earlier pass
+            remarks.append(told)
 
     def look_into(self, gfid: Gfid) -> None:
         """Have the copies of this object compared when its turn comes, marked or not."""

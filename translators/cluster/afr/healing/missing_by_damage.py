@@ -7,13 +7,12 @@ versions. But nobody can read what is damaged. So one damaged file must not keep
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice
 
 from volgraph.graph import ROOT_LOC, Gfid, Loc
 from volgraph.graph.errors import DAMAGED
-from volgraph.graph.keys import PATH_KEY
 from volgraph.translators.storage.heal_index import COUNT_KEY, COUNT_VALUE
 
 from ..changelog import Kind
@@ -22,6 +21,7 @@ from ..reads.inspecting import ABSENT, copies_of, look
 from ..reads.listing import entries_of, inside
 from ..replica_set import ReplicaSet
 from .forecast import DIRECTORIES_MAX, NAMES_MAX
+from .whereabouts import path_of_directory
 
 LOOKED_AT_MAX = 100
 """A copy that misses more objects than that is not asked about each of them."""
@@ -107,15 +107,6 @@ async def damaged_names(afr: ReplicaSet, directories: Sequence[Gfid]) -> dict[st
             outcomes = await look(afr, call, Loc(parent=directory, name=name))
             for child in sorted(copies):
                 if child in outcomes and outcomes[child].errno in DAMAGED:
-                    copy, path = afr.copies.name_of(child), os.path.join(await _path_of(afr, directory), name)
+                    copy, path = afr.copies.name_of(child), os.path.join(await path_of_directory(afr, directory), name)
                     found[copy] = (*found.get(copy, ()), os.fsdecode(path))
     return found
-
-
-async def _path_of(afr: ReplicaSet, directory: Gfid) -> bytes:
-    """Where a directory is. Empty if no copy tells."""
-    for child in afr.copies.children_up():
-        with suppress(OSError):
-            values: Mapping[str, bytes] = (await child.getxattr(afr.copies.own_call(), Loc(directory), PATH_KEY)).values
-            return bytes(values[PATH_KEY])
-    return b""

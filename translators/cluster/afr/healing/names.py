@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator
 
 import attrs
 
-from volgraph.graph import Gfid, Iatt
+from volgraph.graph import NULL_GFID, Gfid, Iatt
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.missed import LACKED, Missed, copy_tag
@@ -47,6 +47,7 @@ async def heal_names(healing: Healing, found: Callable[[Gfid], None]) -> bool:
     await names.read()
     missing = MissingFiles(healing.afr, healing.run)
     try:
+        names.tell_of_two_successors()
         await names.heal(missing if can_make_whole(healing.afr, healing.run) else None)
         if missing.files:
             healing.rests()
@@ -167,6 +168,22 @@ class Names:
         iatts = list(holding.values())
         if iatts and not conflict(iatts) and not self.judge.outcome_unknown and holding.keys() <= self.judge.sources:
             self.holders[name], self.decisions[name] = holding, Decision(iatts[0], frozenset(holding))
+
+    def tell_of_two_successors(self) -> None:
+        """Two copies have each removed one file while the other was away, and made new ones. A program may have
+        replaced the parts of a data set on each: joined, the directory shows both versions as one."""
+        members = self.healing.members
+        if len(self.judge.sources) < len(members) or not self.judge.missed:
+            return
+        makers = {each.by for each in self.decisions.values() if each.iatt is not None}
+        ahead = {(one, other) for by in makers for one in by for other in members if other not in by}
+        for one, other in sorted(pair for pair in ahead if pair[::-1] in ahead):
+            for name, stood in sorted(self.judge.missed.items()):
+                gone = {stood[child].gfid if child in stood else NULL_GFID for child in (one, other)}
+                if name and name not in self.holders and len(gone) == 1 and NULL_GFID not in gone:
+                    both = f"{self.healing.name(one)} and {self.healing.name(other)}"
+                    self.healing.remark(name, f"{both} have each put other names in its place: now all are here")
+                    return
 
     async def put_on_record(self) -> None:
         """Let the copies blame each other for the names in conflict, so that `status` and every heal find them. All

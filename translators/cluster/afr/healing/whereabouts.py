@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import errno
 from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
 
 import anyio.lowlevel
 import attrs
 
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator, fail
+from volgraph.graph.keys import PATH_KEY
 from volgraph.graph.lazy_attrs import define
 
 from ..reads.listing import list_directory
+from ..replica_set import ReplicaSet
 
 
 @define(eq=False)
@@ -51,3 +55,12 @@ async def _walk(child: Translator, call: Call) -> dict[Gfid, Loc]:
                 if iatt.is_dir:
                     directories.append(iatt.gfid)
     return found
+
+
+async def path_of_directory(afr: ReplicaSet, directory: Gfid) -> bytes:
+    """Where a directory is. Empty if no copy tells."""
+    for child in afr.copies.children_up():
+        with suppress(OSError):
+            values: Mapping[str, bytes] = (await child.getxattr(afr.copies.own_call(), Loc(directory), PATH_KEY)).values
+            return bytes(values[PATH_KEY])
+    return b""
