@@ -98,6 +98,8 @@ ENTRY_BYTES_MAX = 4096
 """Any one entry of a listing fits into so much."""
 AGAIN_SECONDS = 0.2
 """After this time a server that was killed takes no connection any more."""
+REFUSED_CERTIFICATE = re.compile(r"TLS: \S+ alert (unknown ca|[a-z ]*certificate[a-z ]*)")
+"""As OpenSSL words what a server has answered."""
 OF_CLUSTER = re.compile(r"([A-Za-z0-9_-]+)-client-[0-9]+")
 """How glusterd names the clients of a volume."""
 
@@ -294,8 +296,9 @@ class Client(Translator):
                     note(self, silent=True)
             self._go_down(reason)
             self._attempts += 1
-            if self.graph.patient:
+            if self.graph.patient or self._correction:
                 self.graph.node_changed()  # the reason may be another one
+            if self.graph.patient:
                 pause = min(pause, AGAIN_SECONDS) if self.may_start else pause
             await self.seams.clock.sleep(pause)
 
@@ -317,6 +320,9 @@ class Client(Translator):
             return f"perhaps it wants TLS: turn on transport.socket.ssl-enabled {IN_SPEC}"
         if error.strerror == SPEAKS_NO_TLS:
             return f"perhaps it speaks no TLS: turn off transport.socket.ssl-enabled {IN_SPEC} or on there"
+        if self._tls is not None and (why := REFUSED_CERTIFICATE.search(str(error))):
+            fault = "has expired" if "expired" in why[0] else "is refused by the server"
+            return f"the certificate of this client {fault}: put a new one at {self.ssl_own_cert}"
         if isinstance(error, FileNotFoundError):
             return f"correct remote-subvolume of {self.name} {IN_SPEC}"
         return ""

@@ -122,6 +122,8 @@ class Session:
         self._resume()
 
     def lost(self, error: OSError | None) -> None:
+        if error is not None and str(error.strerror).startswith("TLS: the certificate"):
+            log.warning("%s: %s may not attach: %s", self._server.name, self.connection.peer, error.strerror)
         self.end(str(error.strerror) if error is not None else "closed by the client")
         self._server.connection_closed(self)
 

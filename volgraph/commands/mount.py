@@ -67,9 +67,11 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
     """Until the directory is unmounted, or a signal comes."""
     from ..fetching import SCHEME
     from ..keeping.staleness import look_for_stale_copies
+    from ..keeping.states import tell_states
     from ..mounting.mount import mounted
     from ..mounting.usable_directory import usable
     from ..opening import volume_on
+    from ..shell_words import SpecWords
     from .new_mirror import warn_if_new
     from .specs import linked
 
@@ -82,6 +84,7 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
         async with volume_on(graph, args.wait, args.spec) as volume:
             await warn_if_new(volume.graph, args.spec)
             look_for_stale_copies(volume.graph)
+            volume.graph.tasks.start_daemon(tell_states(volume.graph, SpecWords(args.spec, spec_options_of(args))))
             with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
                 async with (
                     mounted(volume.graph, args.directory, source=source, options=spec_options_of(args), **how) as mount,

@@ -3,6 +3,7 @@
 - `events`: each event is one record of the logger `volgraph`, with its facts beside the text. So a terminal, a log file
   and `--on-event` tell the same.
 - `heals`: tells what the healers have done, and what they leave to a person.
+- `states`: tells when the volume is down or up, and which copies are kept out. A mount does that, too.
 - `staleness`: wakes the healer where a copy has missed something and nothing else would.
 - `scrubs`: compares all copies by a plan, without haste.
 - `on_event`: runs a person's command for each event.

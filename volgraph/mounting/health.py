@@ -74,6 +74,7 @@ def _advice(directory: str) -> dict[int, str]:
         errno.EACCES: "another user has mounted it, and only that user may ask",
     }
     if point is not None and running:  # the kernel asks for the attributes of the directory first
-        down = f"its volume cannot be used: `{SpecWords(point.source).command('status')}` tells why"
+        again = f"If that finds no fault, the mount has an old spec: `volgraph unmount {directory}`, and mount again"
+        down = f"its volume cannot be used: `{SpecWords(point.source).command('status')}` tells why. {again}"
         advice |= dict.fromkeys((errno.ENOTCONN, errno.ESTALE, errno.EIO), down)
     return advice

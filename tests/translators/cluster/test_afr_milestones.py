@@ -159,6 +159,61 @@ async def test_an_old_copy_that_comes_and_goes_alone_does_not_catch_up() -> None
         assert afr_of(bench).known.reasons == {"b1": WHY}
 
 
+async def test_an_old_copy_that_is_written_alone_does_not_catch_up() -> None:
+    stores = await used(2)
+    backup = deepcopy(stores[1])
+    await written(stores, b"today")
+    for name in "xyz":
+        async with mirror([stores[0], backup], off=[0]) as bench:
+            await bench.write(name, b"alone")
+    async with mirror([stores[0], backup]) as bench:
+        assert afr_of(bench).known.reasons == {"b1": WHY}
+        await afr_of(bench).accept("b1")
+        assert (await afr_of(bench).heal(full=True)).clean
+        assert [await bench.read(path) for path in ("d/f", "x")] == [b"today", b"alone"]
+        assert bench.images_equal()
+
+
+@pytest.mark.parametrize("way_out", ["accept", "forget", "replace"])
+async def test_a_restored_copy_that_was_found_out_is_not_used_alone(way_out: str) -> None:
+    stores = await used(2)
+    backup = deepcopy(stores[1])
+    await written(stores, b"today")
+    stores[1] = backup
+    async with mirror(stores):
+        pass
+    async with mirror(stores, off=[0]) as bench:
+        assert bench.top.state is State.DOWN
+        assert "it misses changes that b0 has" in bench.top.down_reason
+        if way_out == "forget":
+            await afr_of(bench).take_out("b0")
+    if way_out != "forget":
+        stores[0] = stores[0] if way_out == "accept" else disks(1)[0]
+        async with mirror(stores) as bench:
+            await afr_of(bench).accept("b1" if way_out == "accept" else "b0")
+            assert (await afr_of(bench).heal(full=True)).clean
+    async with mirror(stores, off=[0]) as bench:
+        assert await bench.read("d/f") == (b"today" if way_out == "accept" else b"precious")
+
+
+def test_a_backup_from_a_quiet_time_is_found_soon_after_the_next_change() -> None:
+    run(restored_after_a_quiet_time, 0)
+
+
+async def restored_after_a_quiet_time() -> None:
+    stores = await used(2)
+    async with mirror(stores) as bench:
+        await bench.write("d/f", b"last week")
+        await anyio.sleep(3 * PAUSE_SECONDS)
+        snapshot = deepcopy(stores[1])
+        await anyio.sleep(3 * PAUSE_SECONDS)
+        await bench.write("d/f", b"today")
+        await anyio.sleep(5)
+        with bench.without(1):
+            bench.bricks[1].store = snapshot
+        assert afr_of(bench).known.reasons == {"b1": WHY}
+
+
 async def test_a_copy_behind_a_server_that_is_restored_while_a_program_runs_is_found() -> None:
     near, far = disks(2)
     network = SimNetwork(seed=1, delay=(0.0, 0.0))
@@ -259,11 +314,11 @@ async def test_a_program_that_only_reads_passes_no_milestone() -> None:
     assert [numbers(store) for store in stores] == before == [[1, 1], [1, 1]]
 
 
-async def test_a_copy_that_was_down_has_fewer_milestones_and_is_not_kept_out() -> None:
+async def test_a_copy_that_was_down_is_not_kept_out() -> None:
     stores = await used(2)
     for _ in range(3):
         await written(stores, b"today", off=[1])
-    assert [numbers(store) for store in stores] == [[4, 1], [1, 1]]
+    assert [numbers(store) for store in stores] == [[1, 1], [1, 1]]
     async with mirror(stores) as bench:
         assert afr_of(bench).copies.up == {0, 1}
         assert (await afr_of(bench).heal()).clean

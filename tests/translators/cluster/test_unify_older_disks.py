@@ -12,11 +12,12 @@ import pytest
 
 import volgraph
 from tests.translators.cluster.unify_bench import Disks, Plan, error_of, unified
+from volgraph.graph import ROOT_LOC
 from volgraph.healing.decisions import accept
 from volgraph.healing.unified import look_over
 from volgraph.testing.time.loop import run
 from volgraph.translators import Afr, Posix, Unify
-from volgraph.translators.cluster.unify.milestones import FIRST_SECONDS
+from volgraph.translators.cluster.unify.milestones import FIRST_SECONDS, Notes
 
 
 def brick(folder: Path, name: str) -> Posix:
@@ -204,3 +205,20 @@ def test_a_milestone_that_is_cut_off_makes_nothing_look_old(fate: str) -> None:
     while run(lambda at=at: cut_at(at), 1).value:  # type: ignore[misc]
         at += 1
     assert at > 10
+
+
+def test_a_milestone_follows_soon_on_a_change_after_a_quiet_time() -> None:
+    """Until then a backup from any day of that time would pass for the disk of today."""
+
+    async def main() -> list[int]:
+        numbers = []
+        async with unified(disks=Disks.blank(2)) as bench:
+            members = bench.top.members
+            for name, pause in (("first", 10), ("second", 10), ("third", 3600), ("fourth", 10)):
+                await bench.write(name, b"")
+                await anyio.sleep(pause)
+                found = await members.namespace.lookup(members.own_call({members.keys.noted_milestones: 0}), ROOT_LOC)
+                numbers.append(Notes.read(members, found.xdata).own)
+        return [number - numbers[0] for number in numbers]
+
+    assert run(main, 1).value == [0, 0, 1, 2]

@@ -139,14 +139,18 @@ async def test_a_certificate_must_be_for_the_host(authority: Authority) -> None:
             await volume.mkdir("/d")
 
 
-async def test_strangers_get_in_on_neither_side(authority: Authority, tmp_path: Path) -> None:
+async def test_strangers_get_in_on_neither_side(
+    authority: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     stranger = Authority(tmp_path, "other")
     stranger.signed("server", HERE)
     mixed = {**stranger.signed("client"), "ca-list": authority.options("client")["ca-list"]}
     async with serving(authority.options("server")) as server:
         assert "certificate of the peer is refused" in await reason(client(server, stranger.options("client")))
-        assert "TLS: " in await reason(client(server, mixed))
+        assert "TLS: " in await reason(refused := client(server, mixed))
+        assert refused.way_back.endswith(f"this client is refused by the server: put a new one at {mixed['own-cert']}")
         assert not server.clients
+    assert "may not attach: TLS: the certificate of the peer is refused: unable to get local issuer" in caplog.text
 
 
 async def test_the_name_in_a_certificate_can_be_asked_for(authority: Authority) -> None:

@@ -181,9 +181,11 @@ class Assembly(ReplicaSet):
         for child in sorted(gone):
             copies.departures[child] += 1
             copies.went_at[child] = self.seams.clock.time_ns()
+            self.files.went(child)
             self.application_locks.went(child)
         self.application_locks.wake()
         self._note_left_behind()
+        self.doing_without.kept_out = self.known.kept_out
         self.doing_without.tell()
         self._tell_parents(better or self.suspects.decisive != suspect)
 
@@ -192,6 +194,7 @@ class Assembly(ReplicaSet):
             for child, have_it in left_behind(self, self.known.blaming).items():
                 if child not in self.known.filling.marks:
                     self.known.filling.notes.append(self.tasks.start(self._note_behind(child, have_it)))
+            self.known.filling.note_older(self.known.milestones.gone_back & self.known.kept_out, self.copies.up)
 
     async def _note_behind(self, child: int, have_it: frozenset[int]) -> None:
         with suppress(OSError):

@@ -17,6 +17,7 @@ that is built anew gives its first number to all disks.
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -30,10 +31,10 @@ from ..synced_root import synced
 from .locking import list_locked
 from .members import Members
 
-FIRST_SECONDS = 15.0
-"""The time from the first change to the first milestone. A shorter program passes only one, at its end."""
+FIRST_SECONDS = 2.0
+"""The least time from a change to the next milestone. A shorter program passes only one, at its end."""
 PAUSE_SECONDS = 600.0
-"""The time from the first change after a milestone to the next milestone."""
+"""The least time between two milestones."""
 NEW_NAMESPACE = 1 << 20
 """A namespace that is built anew begins so far ahead. The old one may have a higher number than all disks."""
 
@@ -87,13 +88,13 @@ def _short(disk: str) -> bytes:
 
 async def pass_milestones(members: Members) -> None:
     """For as long as the volume is open."""
-    pause = FIRST_SECONDS
+    not_before = -math.inf
     while True:
         await members.change
-        await members.clock.sleep(pause)
+        await members.clock.sleep(max(FIRST_SECONDS, not_before - members.clock.monotonic()))
         with suppress(OSError):  # ENOTCONN: a program on asyncio has cancelled all its tasks
             await members.tasks.start(pass_milestone(members))
-        pause = PAUSE_SECONDS
+        not_before = members.clock.monotonic() + PAUSE_SECONDS
 
 
 async def pass_milestone(members: Members) -> None:

@@ -22,6 +22,7 @@ from ..reads.listing import entries_of, inside
 from ..replica_set import ReplicaSet
 from ..verdict import contents_of, naming_full_copy
 from .advice import has_files
+from .doing_without import require_used_by_none
 from .foreign import ForeignDisk, foreign
 from .identities import NO_ID, REPLACED, Identity, agreeing, is_on_no_list, was_forgotten
 from .known_children import KnownChildren
@@ -60,6 +61,8 @@ async def accept(afr: ReplicaSet, known: KnownChildren, name: str, join: bool = 
         raise ForeignDisk(name, disk)
     if not any(identity is not None and identity.at(child) != NO_ID for identity in known.identities.values()):
         await require_known_to_all(afr, others, child)
+    elif child in known.kept_out:
+        await require_used_by_none(afr, child)
     lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.name}:accept"
     async with held(afr, sorted(others), afr.copies.own_call(), lock, domain, wait=True):
         await _give_gfids(afr, others)

@@ -10,24 +10,29 @@ no program: `status` only counts them. They end with the program, and leave noth
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Collection
 
 import attrs
 
-from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, State, Translator, children_first
+from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, State, Translator, children_first, fail
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.sockets import Sockets
 from volgraph.translators.storage.leaf import DOMAIN_PREFIX
 
 from ..locks.child_locks import InodeLock
 from ..replica_set import ReplicaSet
+from .new_copies import others_that_know
 
 SHARED = InodeLock(ROOT_LOC, Flock(LockType.READ))
+ASKED_MAX = 10
+AGAIN_SECONDS = 0.3
 
 
 @define(eq=False)
 class DoingWithout:
     afr: ReplicaSet
+    kept_out: set[int] = attrs.field(init=False, factory=set)
     _away: set[int] = attrs.field(init=False, factory=set)
     """The copies that went down, and have not taken part again."""
     _locked: dict[int, set[int]] = attrs.field(init=False, factory=dict)
@@ -41,7 +46,7 @@ class DoingWithout:
         afr = self.afr
         self._away |= {number for number, child in enumerate(afr.children) if child.state is State.DOWN}
         self._away -= afr.copies.up
-        unused, servers = self._away | afr.behind.children, _servers(afr)
+        unused, servers = self._away | afr.behind.children | self.kept_out, _servers(afr)
         if any(self._locked.get(server, set()) - unused for server in servers):
             self._count_on_all()
         for server in servers:
@@ -75,6 +80,31 @@ async def not_used_by_all(afr: ReplicaSet) -> tuple[str, ...]:
     outcomes = await afr.laggards.fan_out(Translator.lookup, asking, ROOT_LOC)
     counts = [outcome.value.xdata or {} for outcome in outcomes if outcome.value is not None]
     return tuple(afr.copies.name_of(copy) for copy, key in keys.items() if any(each.get(key) for each in counts))
+
+
+async def require_used_by_none(afr: ReplicaSet, child: int) -> None:
+    """Before a new disk takes the place of a copy. EBUSY: another program still uses the old one, as its spec has the
+    old address. Its changes would go there, and would not be on record as missed by the new one.
+
+    Such a program knows the copy, and does not say that it does without. One that has just started says so soon."""
+    for _ in range(ASKED_MAX):
+        if not any([await _others_using(afr, server, child) for server in _servers(afr)]):
+            return
+        await afr.seams.clock.sleep(AGAIN_SECONDS)
+    name = afr.copies.name_of(child)
+    raise fail(
+        errno.EBUSY,
+        f"another program may still use the old disk of {name}: stop the old server, or end all programs that were "
+        "started with its address or are stopped (Ctrl-Z), on all machines; then type this again",
+    )
+
+
+async def _others_using(afr: ReplicaSet, server: int, child: int) -> bool:
+    key = DOMAIN_PREFIX + _domain(afr, child)
+    knowing = await others_that_know(afr, server, child)
+    locks = (await afr.children[server].lookup(afr.copies.own_call().with_xdata({key: 0}), ROOT_LOC)).xdata or {}
+    without = locks.get(key)
+    return isinstance(without, int) and knowing > max(0, without - 1)  # one of the locks is of this program
 
 
 def _servers(afr: ReplicaSet) -> list[int]:

@@ -11,12 +11,14 @@ A root without the mark belongs to a complete copy. The mark is none of the coun
 blames itself.
 
 Where two quorums need not share a copy, one that was away and is back gets such a mark, too, until it is healed (see
-`left_behind`).
+`left_behind`). So does a restored disk, as soon as a program has found it out: only the other copies show that it is
+old, and without them it would be used.
 """
 
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Awaitable, Collection, Mapping, Sequence
 from contextlib import suppress
 
@@ -88,7 +90,8 @@ class Filling:
         self._afr = afr
         self.marks: dict[int, Unfilled] = {}
         self.notes: list[Awaitable[None]] = []
-        """Calls of `note_behind` that may be under way. A heal could otherwise be faster, and leave the mark behind."""
+        """Marks that may be under way. A heal could otherwise be faster, and leave the mark behind."""
+        self._being_marked: set[int] = set()
 
     @property
     def key(self) -> str:
@@ -127,9 +130,10 @@ class Filling:
 
     async def begin(self, child: int, sources: Collection[int], all_owed: bool) -> None:
         """Mark a copy before it is filled. When this returns, the mark is on its disk."""
+        await self._noted()
         names = tuple(self._afr.copies.name_of(source) for source in sorted(sources))
         known = self.marks.get(child)
-        began = known.began_ns if known is not None else await self._afr.clocks.time_on(child)
+        began = known.began_ns if known is not None and not known.is_behind else await self._afr.clocks.time_on(child)
         await self._mark(child, Unfilled(names, began, all_owed))
 
     async def note_behind(self, child: int, sources: Collection[int]) -> None:
@@ -140,9 +144,25 @@ class Filling:
             if await nothing_is_marked(self._afr):  # another program has healed all meanwhile
                 await self.end([child])
 
-    async def _mark(self, child: int, mark: Unfilled) -> None:
+    def note_older(self, children: Collection[int], sources: Collection[int]) -> None:
+        """Mark copies that are older states of themselves, without waiting for it."""
+        for child in sorted(set(children) - self.marks.keys() - self._being_marked) if sources else ():
+            self._being_marked.add(child)
+            self.notes.append(self._afr.tasks.start(self._mark_older(child, sorted(sources))))
+
+    async def _mark_older(self, child: int, sources: Sequence[int]) -> None:
+        """If a copy cannot store the mark, it is kept out only beside the others. A mark that is there stays: another
+        program may have just accepted the copy."""
+        names = tuple(map(self._afr.copies.name_of, sources))
+        try:
+            with suppress(OSError):
+                await self._mark(child, Unfilled(names, all_owed=True, is_behind=True), os.XATTR_CREATE)
+        finally:
+            self._being_marked.discard(child)
+
+    async def _mark(self, child: int, mark: Unfilled, flags: int = 0) -> None:
         node = self._afr.children[child]
-        await node.setxattr(self._afr.copies.own_call(), ROOT_LOC, {self.key: mark.packed})
+        await node.setxattr(self._afr.copies.own_call(), ROOT_LOC, {self.key: mark.packed}, flags)
         await synced(node)
         self._know(child, mark)
 
@@ -162,8 +182,7 @@ class Filling:
     ) -> None:
         """After a heal of everything: remove the mark of each copy that lacks nothing any more. `compared`: not only
         what was on record was healed."""
-        while self.notes:
-            await self.notes.pop()
+        await self._noted()
         for child, (departures, mark) in under_way.items():
             if self._afr.copies.departures[child] != departures or not self._lacks_nothing(child, report):
                 continue
@@ -172,6 +191,10 @@ class Filling:
                 continue
             if mark.is_behind or not report.split_brain:  # each copy knows by itself of a conflict in a whole file
                 await self.end([child])
+
+    async def _noted(self) -> None:
+        while self.notes:
+            await self.notes.pop()
 
     async def _told_behind(self, child: int) -> Unfilled | None:
         """Another program may have found since that the copy was behind."""

@@ -11,7 +11,8 @@ one when a copy takes part again that was away, see `came_up`:
 The key is `trusted.afr.<name of the afr>.<place of the child>.volgraph-milestone`. The place is that in the list of all
 copies (see `left_out`). When a copy is forgotten, those behind it move up by one place, and so do their milestones.
 
-So a child that says 41 where another child has noted 57 has gone back in time.
+So a child that says 41 where another child has noted 57 has gone back in time. The number of a child that works alone
+stays as it is: no other could note it, and a restored disk would catch up.
 
 A milestone is passed after the changes that it stands for. If it came first, a backup made in between would have the
 number without the changes, and would not be found out.
@@ -23,6 +24,7 @@ one for them. Bricks of GlusterFS have no milestones.
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -39,12 +41,12 @@ from .older_disks import time_of_use
 
 NUMBER = struct.Struct(">Q")
 ONE_MORE = NUMBER.pack(1)
-FIRST_SECONDS = 15.0
-"""The time from the first change to the first milestone. A shorter program passes only one, at its end."""
+FIRST_SECONDS = 2.0
+"""The least time from a change to the next milestone. A shorter program passes only one, at its end."""
 BACK_SECONDS = 1.0
 """The time from the return of a copy to a milestone. Others may return at the same time."""
 PAUSE_SECONDS = 600.0
-"""The time from the first change after a milestone to the next milestone."""
+"""The least time between two milestones that changes ask for."""
 
 
 def _number(value: object) -> int:
@@ -92,7 +94,8 @@ class Milestones:
         """The children that have gone, and not taken part again."""
         self._due = False
         """Something was changed since the last milestone."""
-        self._pause = FIRST_SECONDS
+        self._not_before = -math.inf
+        """When the pause after the last milestone is over."""
         self._closing = False
         self.know_a_copy = False
         """A copy has told its own id, though it may be away now. So the first use of this mirror is over."""
@@ -156,11 +159,14 @@ class Milestones:
     # --- passing one -------------------------------------------------------------------------------------------------
 
     def changed(self) -> None:
-        """Something was changed: pass a milestone soon. The caller does not wait for it."""
+        """Something was changed: pass a milestone soon. The caller does not wait for it. After a quiet time it comes at
+        once: a backup from any day of that time would pass for the disk of today until then."""
         if self._due or not self.known.checking:
             return
-        self._pass_after(self._pause)
-        self._pause = PAUSE_SECONDS
+        now = self._afr.seams.clock.monotonic()
+        seconds = max(FIRST_SECONDS, self._not_before - now)
+        self._not_before = now + seconds + PAUSE_SECONDS
+        self._pass_after(seconds)
 
     def close(self) -> None:
         """The graph is about to stop. It waits for the last milestone."""
@@ -187,8 +193,7 @@ class Milestones:
         snapshot first, and may roll back minutes later: without a milestone in between, the snapshot would pass for the
         disk of today.
 
-        Not before there is another copy to note it. An older state that is alone would only catch up with what the
-        others have noted of it."""
+        Not before there is another copy to note it."""
         up = self._afr.copies.up
         if len(up) > 1 and self.away & up and self.known.checking:
             self.away -= up
@@ -201,7 +206,8 @@ class Milestones:
         await self.known.read_lists()
         await self.known.tell_copies()
         children = [child for child in sorted(afr.copies.up) if await self._takes_milestones(child)]
-        for child, number in [(child, afr.tasks.start(self._next(child))) for child in children]:
+        step = ONE_MORE if len(afr.copies.up) > 1 else NUMBER.pack(0)
+        for child, number in [(child, afr.tasks.start(self._next(child, step))) for child in children]:
             with suppress(OSError):  # the number may not be on its disk: the others must not note it
                 passed[child] = await number
         for noted in [afr.tasks.start(self._note(child, passed)) for child in children]:
@@ -214,10 +220,10 @@ class Milestones:
             self._with_milestones[child] = await keeps_record(self._afr.children[child], Call(pid=INTERNAL_PID))
         return self._with_milestones[child]
 
-    async def _next(self, child: int) -> int:
-        """Raise a child's own number by one. Returns the number once it is on the disk."""
+    async def _next(self, child: int, step: bytes) -> int:
+        """Raise a child's own number. Returns the number once it is on the disk."""
         node, key, call = self._afr.children[child], self.known.milestones_on(child)[child], Call(pid=INTERNAL_PID)
-        reply = await node.xattrop(call, ROOT_LOC, XattropKind.ADD_ARRAY64, {key: ONE_MORE})
+        reply = await node.xattrop(call, ROOT_LOC, XattropKind.ADD_ARRAY64, {key: step})
         if child not in self._afr.copies.unfilled:
             await node.setxattr(call, ROOT_LOC, {self._afr.copies.keys.used: await time_of_use(self._afr, child)})
         await synced(node)

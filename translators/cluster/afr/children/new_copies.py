@@ -48,13 +48,18 @@ async def require_known_to_all(afr: ReplicaSet, others: Collection[int], new: in
 async def require_known_to_none(afr: ReplicaSet, others: Collection[int], copy: int) -> None:
     """EBUSY: the spec leaves a copy out, and another program has it in its own."""
     for number in sorted(others):
-        node, name = afr.children[number], afr.copies.name_of(copy)
-        if await _number(afr, node, KNOWING_KEY + afr.copies.keys.pending[copy]):
+        name = afr.copies.name_of(copy)
+        if await others_that_know(afr, number, copy):
             raise fail(
                 errno.EBUSY,
                 f"{name} is in use: another program has it in its spec. This spec may be old: get the present one. If "
                 f"{name} is to go, first end all programs that were started with a spec that has it",
             )
+
+
+async def others_that_know(afr: ReplicaSet, child: int, copy: int) -> int:
+    """How many other programs use a child, and have the copy in their specs."""
+    return await _number(afr, afr.children[child], KNOWING_KEY + afr.copies.keys.pending[copy]) or 0
 
 
 def _question(afr: ReplicaSet, copy: int) -> str:

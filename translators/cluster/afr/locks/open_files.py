@@ -3,11 +3,9 @@
 An fd may not be open on a child that was away, or that refused to open it. It is opened there at its next use after a
 child has come or gone. Until then the child acts on the gfid, and also while it lacks the file.
 
-If a child goes after it has opened the fd, there are two cases:
-
-- Nothing was ever locked through the fd. Then the child opens it again by itself, together with its connection.
-- Something was. Then the child is asked whether the fd is good there. If not, the fd is closed and opened anew. It
-  counts as open only when its locks are taken there once more (see `application_locks`).
+If a child goes after it has opened the fd, it opens it again by itself, together with its connection. That fails if it
+comes back with an empty disk. So at the next use the child is asked whether the fd is good there. If not, the fd is
+closed and opened anew. It counts as open only when its locks are taken there once more (see `application_locks`).
 """
 
 from __future__ import annotations
@@ -231,6 +229,13 @@ class OpenFiles:
             self._afr.laggards.release(child, fd)
 
     # --- children that go and come -----------------------------------------------------------------------------------
+
+    def went(self, child: int) -> None:
+        """A child is gone. When it is back, it may not have the files that were open there."""
+        for fd in self._pinned:
+            slot: OpenFd = fd.slots.get(self._afr, ANONYMOUS)
+            if slot is not ANONYMOUS and not slot.flags & os.O_DIRECTORY:
+                slot.doubt({child})
 
     def opened_for(self, fd: Fd, access: int) -> OpenFd:
         """What is known of the fd. EBADF: it was not opened for this `access`. The children cannot check that: where

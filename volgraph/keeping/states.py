@@ -1,0 +1,61 @@
+"""Tells when a volume can no longer be used, and when it can again; and which copies wait for a person."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from volgraph.graph import Graph, State, Translator, children_first
+from volgraph.graph.translator import IN_SPEC
+
+from ..next_command import commands_in
+from ..shell_words import SpecWords
+from .events import tell
+
+if TYPE_CHECKING:
+    from volgraph.translators.cluster.afr import Afr
+
+ACCEPTING_SECONDS = 1.0
+"""A new disk is kept out for a moment also while `heal --accept` takes it in. Then there is nothing to tell."""
+
+
+async def tell_states(graph: Graph, spec: SpecWords, changed: Callable[[], object] = lambda: None) -> None:
+    """For as long as the graph runs. `changed` is called after each change of a node."""
+    from volgraph.translators.cluster.afr import Afr
+
+    mirrors, down, kept_out = graph.find(Afr), dict[Translator, set[str]](), dict[Translator, set[str]]()
+    while True:
+        for afr in mirrors:
+            before = kept_out.get(afr, set())
+            if set(afr.kept_out) - before:
+                await graph.seams.clock.sleep(ACCEPTING_SECONDS)
+            kept_out[afr] = set(afr.kept_out)
+            for copy in sorted(kept_out[afr] - before):
+                _tell_kept_out(afr, copy, spec)
+        for node in dict.fromkeys([*mirrors, graph.top]):
+            ways = _ways_back(node) if node.state is State.DOWN else []
+            if node.state is State.DOWN and not (node in down and down[node].issuperset(ways)):
+                down.setdefault(node, set()).update(ways)  # again if a server is back, and refuses the password
+                reason = (node.down_reason or "down") + (f" ({'; '.join(ways)})" if ways else "")
+                tell(logging.WARNING, f"{node.name} is down: {reason}", "down", volume=node.name, reason=reason)
+            elif node.state is State.UP and node in down:
+                del down[node]
+                tell(logging.WARNING, f"{node.name} is up again", "up", volume=node.name)
+        changed()
+        await graph.next_change()
+
+
+def _tell_kept_out(afr: Afr, copy: str, spec: SpecWords) -> None:
+    """A copy that is up would wait for ever if nobody heard of it."""
+    reason = afr.kept_out[copy]
+    commands = list(commands_in(reason, [copy], spec))
+    facts = {"mirror": afr.name, "copy": copy, "reason": reason, "command": commands[0].line if commands else ""}
+    what_to_type = f". To type next: {commands[0].line} ({commands[0].purpose})" if commands else ""
+    tell(logging.WARNING, f"{afr.name} keeps {copy} out: {reason}{what_to_type}", "kept-out", **facts)
+
+
+def _ways_back(top: Translator) -> list[str]:
+    """What a person does about the servers and disks below a node that are away."""
+    ways = dict.fromkeys(node.way_back for node in children_first(top) if node.state is State.DOWN and node.way_back)
+    return [f"{way} and start this program again" if way.endswith(IN_SPEC) else way for way in ways]
