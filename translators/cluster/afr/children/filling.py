@@ -47,7 +47,8 @@ class Unfilled:
     """The names of the copies from which it is filled."""
     began_ns: int = 0
     """When that began, by the clock of the copy. What a heal has finished has the times of the original, which are
-    older."""
+    older. On a restored disk that is not accepted yet: the ctime that its root had before this mark (see
+    `older_disks`)."""
     all_owed: bool = False
     """The other copies blame this one for everything that it may lack, so a heal of what is on record fills it.
     Otherwise everything has to be compared."""
@@ -156,7 +157,9 @@ class Filling:
         names = tuple(map(self._afr.copies.name_of, sources))
         try:
             with suppress(OSError):
-                await self._mark(child, Unfilled(names, all_owed=True, is_behind=True), os.XATTR_CREATE)
+                root = (await self._afr.children[child].lookup(self._afr.copies.own_call(), ROOT_LOC)).iatt
+                mark = Unfilled(names, max(0, root.ctime_ns), all_owed=True, is_behind=True)
+                await self._mark(child, mark, os.XATTR_CREATE)
         finally:
             self._being_marked.discard(child)
 

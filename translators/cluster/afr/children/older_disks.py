@@ -37,6 +37,7 @@ from ..on_record import forget, read_record
 from ..reads.inspecting import ABSENT
 from ..reads.listing import inside, list_directory
 from ..replica_set import ReplicaSet
+from .filling import Unfilled
 
 AT_ONCE = 500
 """So many names are put on record in one message."""
@@ -98,7 +99,7 @@ async def _touched(afr: ReplicaSet, child: int) -> Collection[Gfid]:
     None if these are most files of the disk, and many: then something else has touched all, such as `chmod -R`.
     """
     node, call = afr.children[child], afr.copies.own_call()
-    directories, found, files = [(await node.lookup(call, ROOT_LOC)).iatt], set[Gfid](), 0
+    directories, found, files = [await _root_as_restored(afr, child)], set[Gfid](), 0
     while directories:
         await anyio.lowlevel.checkpoint()  # else other tasks would not run while a brick answers at once
         directory = directories.pop()
@@ -113,6 +114,14 @@ async def _touched(afr: ReplicaSet, child: int) -> Collection[Gfid]:
                     if iatt.ctime_ns > int(answer.values[HANDLE_TIME_KEY]):
                         found.add(iatt.gfid)
     return () if len(found) > max(MANY, files // 2) else found
+
+
+async def _root_as_restored(afr: ReplicaSet, child: int) -> Iatt:
+    """The attributes of the root, with the ctime from before it was marked as that of a restored disk."""
+    key = afr.copies.keys.filling
+    root = await afr.children[child].lookup(afr.copies.own_call().with_xdata({key: 1}), ROOT_LOC)
+    mark = Unfilled.read((root.xdata or {}).get(key))
+    return root.iatt.replaced(ctime_ns=mark.began_ns) if mark and mark.is_behind and mark.began_ns else root.iatt
 
 
 @define(eq=False)
