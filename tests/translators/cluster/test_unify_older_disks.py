@@ -222,3 +222,18 @@ def test_a_milestone_follows_soon_on_a_change_after_a_quiet_time() -> None:
         return [number - numbers[0] for number in numbers]
 
     assert run(main, 1).value == [0, 0, 1, 2]
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("restored", [False, True])
+async def test_an_old_disk_is_named_when_a_lost_namespace_is_built_anew(
+    tmp_path: Path, restored: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    await write(pool(tmp_path), x_a=b"a", x_b=b"old")
+    backup(tmp_path, "b")
+    await write(pool(tmp_path), x_b=b"new")
+    if restored:
+        swap(tmp_path, "b")
+    shutil.rmtree(tmp_path / "names")
+    await adopt(pool(tmp_path))
+    assert [line[:26] for line in caplog.messages if "older state" in line] == ["pool: b has an older state"] * restored

@@ -42,7 +42,7 @@ from .hidden import HIDDEN
 from .locking import list_locked
 from .lost_namespace import is_empty
 from .members import Members
-from .milestones import Notes, begin_ahead, number_on_disk, tell
+from .milestones import Notes, begin_ahead, number_on_disk, tell, warn_of_older
 from .mirror_copies import is_one_of_several_copies, second_copies
 from .twins import take_over_id
 
@@ -369,6 +369,7 @@ async def _enter(members: Members, roots: Roots) -> tuple[list[Disk], Verdict]:
     is_built_anew = roots.is_namespace_older or (known is None and any(found.values()))
     if is_built_anew:
         used = [members.by_name[name] for name, id in found.items() if id and name not in verdict.kept_out]
+        warn_of_older(members, {child: roots.numbers[child.name] for child in used})
         with suppress(OSError):
             notes = await begin_ahead(members, max(notes.own, *roots.numbers.values()), used)
     disks = [attrs.evolve(disk, name=verdict.renamed.get(disk.id, disk.name)) for disk in known or () if disk.id]

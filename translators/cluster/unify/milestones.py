@@ -17,6 +17,7 @@ that is built anew gives its first number to all disks.
 
 from __future__ import annotations
 
+import logging
 import math
 import struct
 from collections.abc import Mapping, Sequence
@@ -30,6 +31,8 @@ from volgraph.graph.lazy_attrs import frozen
 from ..synced_root import synced
 from .locking import list_locked
 from .members import Members
+
+log = logging.getLogger("volgraph")
 
 FIRST_SECONDS = 2.0
 """The least time from a change to the next milestone. A shorter program passes only one, at its end."""
@@ -118,6 +121,18 @@ async def pass_milestone(members: Members) -> None:
 
 def _passes(member: Translator) -> bool:
     return not any(node.remote or len(node.below) > 1 for node in children_first(member))
+
+
+def warn_of_older(members: Members, numbers: Mapping[Translator, int]) -> None:
+    """Before the namespace is built anew. Only the lost one knew whether a disk with a lower number was merely away."""
+    highest = max(numbers.values(), default=0)
+    for child, number in numbers.items():
+        if 0 < number < highest and _passes(child):
+            log.warning(
+                "%s: %s has an older state than other disks (was it away, or restored from a backup?): its files may "
+                "be old versions, or ones that were deleted since",
+                *(members.name, child.name),
+            )
 
 
 async def begin_ahead(members: Members, highest: int, disks: Sequence[Translator]) -> Notes:
