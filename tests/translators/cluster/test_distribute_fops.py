@@ -195,6 +195,19 @@ async def test_a_path_is_looked_up_by_the_child_that_its_last_name_belongs_to() 
         assert await error_of(bench.top.lookup_along(bench.call, way)) == errno.ESTALE
 
 
+async def test_a_file_behind_a_link_file_is_looked_up_once_to_be_removed() -> None:
+    async with distributed() as bench:
+        old, new = next(await bench.names_for(0)), next(await bench.names_for(1))
+        await bench.write(old, b"")
+        await bench.rename(old, new)
+        loc = Loc((await bench.find(new)).gfid, ROOT_GFID, new.encode())
+
+        bench.plan.seen.clear()
+        await bench.top.unlink(bench.call, loc)
+        assert sorted(child for child, fop in bench.plan.seen if fop == "lookup") == ["c0", "c1", "c2"]
+        assert bench.on(new) == {}
+
+
 class Liar(Translator):
     """Lists one link file without end, and answers marks of an impossible length."""
 

@@ -185,11 +185,12 @@ async def link(children: Children, call: Call, old: Loc, new: Loc) -> Made:
 
 
 async def unlink(children: Children, call: Call, loc: Loc, xflags: int) -> Removed:
-    found = await find(children, call.with_xdata(None), loc, everywhere=True)
-    if found.place is None:
-        raise fail(errno.EISDIR, os.fsdecode(loc.name))
-    if not found.others and not found.hidden:
-        return await found.place.unlink(call, loc, xflags)
+    if not await _has_link_file(children, loc):
+        found = await find(children, call.with_xdata(None), loc, everywhere=True)
+        if found.place is None:
+            raise fail(errno.EISDIR, os.fsdecode(loc.name))
+        if not found.others and not found.hidden:
+            return await found.place.unlink(call, loc, xflags)
     hashed = await child_for_new(children, loc)
     async with locked(children, *name_locks(hashed, loc.parent, loc.name)):
         found = await find(children, children.own_call(), loc, everywhere=True)
@@ -199,6 +200,15 @@ async def unlink(children: Children, call: Call, loc: Loc, xflags: int) -> Remov
         removed = await found.place.unlink(call, loc, xflags)
         await remove_name(call, found.others, loc)
     return removed
+
+
+async def _has_link_file(children: Children, loc: Loc) -> bool:
+    """Was the file last seen on another child than its name is hashed to? Then its name has to be locked anyway, and is
+    looked up only under the lock."""
+    known = children.known.known(loc.gfid)
+    if known is None or known.place is None or children.away:
+        return False
+    return await hashed_child(children, loc.parent, loc.name) is not known.place
 
 
 async def remove_hidden(call: Call, found: Found, loc: Loc) -> None:
