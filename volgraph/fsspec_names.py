@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import errno
 import os
-from glob import has_magic
+from collections.abc import Mapping
+from glob import escape, has_magic
 from pathlib import PurePosixPath
 from stat import S_ISDIR, S_ISLNK
 from typing import Any
 
 from fsspec.asyn import AsyncFileSystem
+from fsspec.implementations.local import LocalFileSystem, make_path_posix
 from fsspec.utils import other_paths, stringify_path
 
 from .fsspec_calls import on_its_loop
-from .fsspec_paths import looks_like_a_pattern, one_file, only_stars, outermost, refuse_loss
+from .fsspec_paths import copied_to, looks_like_a_pattern, only_stars, outermost, refuse_loss
+from .lossy_moves import refuse_link_onto_its_file
 from .volume import Volume
 from .volume_sync import VolumeSync
 
@@ -108,7 +111,7 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
                 continue
             given = os.path.dirname(each if is_name else each.partition("*")[0])
             found.update(await self._without_those_behind_links(meant, given))
-        if not found:
+        if path and not found:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
         return sorted(found)
 
@@ -127,6 +130,8 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         """
         sources, targets = await self._moved(path1, path2)
         refuse_loss(sources, targets)
+        for old, new in zip(sources, targets, strict=True):
+            await refuse_link_onto_its_file(self._vol, old, new)
         for old in sources if self._intrans else ():
             self.transaction.refuse_if_stopped(old)
             self.transaction.pending.refuse_to_use(old)
@@ -165,7 +170,7 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         for each in self._strip_protocol([path] if isinstance(path, str) else list(path)):
             tops, depth = [each], maxdepth
             if not assume_literal and has_magic(each) and not await self._is_there(each):
-                tops, depth = await self._glob(each, maxdepth=maxdepth), maxdepth and maxdepth - 1
+                tops, depth = await self._matching(each, maxdepth), maxdepth and maxdepth - 1
                 found.update(tops)
             if not recursive:
                 found.update(tops)
@@ -175,6 +180,14 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         if not found:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
         return sorted(found)
+
+    async def _matching(self, pattern: str, maxdepth: int | None) -> list[str]:
+        """A directory that exists is meant itself here, too: `/trip [1]/*` is not about `/trip 1`."""
+        for above in map(str, PurePosixPath(pattern).parents):
+            if has_magic(above) and "*" not in above and await self._is_there(above):
+                pattern = escape(above) + pattern.removeprefix(above)
+                break
+        return list(await self._glob(pattern, maxdepth=maxdepth))
 
     async def _is_there(self, path: str) -> bool:
         """Also a symlink that leads nowhere."""
@@ -214,18 +227,36 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
 
     # --- copies of several -----------------------------------------------------------------------------------------
 
+    # fsspec takes a name such as `Rome [2019]` for a pattern, but the names in two lists as they are.
+
     async def _copy(self, path1: Any, path2: Any, recursive: bool = False, **kwargs: Any) -> None:
-        if looks_like_a_pattern(path1) and await self._isfile(path1):
-            path1, path2 = one_file(path1, path2, await self._isdir(path2))
+        if isinstance(path2, str) and (sources := await self._named(path1, recursive, kwargs)):
+            into = _goes_into(path1, path2, await self._isdir(path2))
+            path1, path2 = sources, copied_to(self._strip_protocol(path1), sources, self._strip_protocol(path2), into)
         await super()._copy(path1, path2, recursive=recursive, **kwargs)
 
     async def _put(self, lpath: Any, rpath: Any, recursive: bool = False, **kwargs: Any) -> None:
-        if looks_like_a_pattern(lpath) and os.path.isfile(lpath):
-            lpath, rpath = one_file(lpath, rpath, await self._isdir(rpath))
+        if isinstance(lpath, list) and not isinstance(rpath, list):
+            lpath = [escape(each) if looks_like_a_pattern(each) and os.path.exists(each) else each for each in lpath]
+        elif looks_like_a_pattern(lpath) and (os.path.exists if recursive else os.path.isfile)(lpath):
+            top, into = os.path.abspath(lpath), _goes_into(lpath, rpath, await self._isdir(rpath))
+            lpath = LocalFileSystem().find(top, kwargs.get("maxdepth"), withdirs=True)
+            rpath = copied_to(top, lpath, self._strip_protocol(rpath), into)
         await super()._put(lpath, rpath, recursive=recursive, **kwargs)
 
     async def _get(self, rpath: Any, lpath: Any, recursive: bool = False, **kwargs: Any) -> None:
-        if looks_like_a_pattern(rpath) and await self._isfile(rpath):
-            rpath, [target] = one_file(rpath, lpath, os.path.isdir(lpath))
-            lpath = [os.path.abspath(target)]
+        if isinstance(lpath, str | os.PathLike) and (sources := await self._named(rpath, recursive, kwargs)):
+            into, target = _goes_into(rpath, os.fspath(lpath), os.path.isdir(lpath)), make_path_posix(os.fspath(lpath))
+            rpath, lpath = sources, copied_to(self._strip_protocol(rpath), sources, target, into)
         await super()._get(rpath, lpath, recursive=recursive, **kwargs)
+
+    async def _named(self, path: Any, recursive: bool, options: Mapping[str, Any]) -> list[str]:
+        """What is to be copied, if the path looks like a pattern and is a name. Otherwise nothing."""
+        if not looks_like_a_pattern(path) or not await (self._exists if recursive else self._isfile)(path):
+            return []
+        return await self._expand_path(path, recursive, options.get("maxdepth"), assume_literal=True)
+
+
+def _goes_into(source: str, target: str, is_directory: bool) -> bool:
+    """As fsspec has it: a slash behind the source means what is in it."""
+    return (is_directory or target.endswith("/")) and not source.endswith("/")

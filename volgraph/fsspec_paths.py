@@ -84,10 +84,11 @@ def only_stars(pattern: str) -> str:
     return "*".join(map(escape, pattern.split("*")))
 
 
-def one_file(source: str, target: str, is_directory: bool) -> tuple[list[str], list[str]]:
-    """How a file is copied whose name looks like a pattern: fsspec takes the names in lists as they are."""
-    into = is_directory or target.endswith("/")
-    return [source], [os.path.join(target, os.path.basename(source)) if into else target]
+def copied_to(top: str, sources: list[str], target: str, into: bool) -> list[str]:
+    """The new path of each of the `sources`, which are `top` and what lies below it. `into`: the target is the
+    directory that gets `top`."""
+    new_top = os.path.join(target, os.path.basename(top)) if into else target.rstrip("/")
+    return [new_top + each.removeprefix(top) or "/" for each in sources]
 
 
 def refuse_loss(sources: list[str], targets: list[str]) -> None:

@@ -234,8 +234,10 @@ class VolumeNames(VolumeAttributes):
 
     async def rmtree(self, path: StrPath) -> None:
         """Remove a directory and everything below it. The root itself stays. ENOTDIR, also for a symlink to a
-        directory."""
-        st = await self.lstat(path)
+        directory, with or without a slash behind it."""
+        st, raw = await self.lstat(path), os.fsencode(path)
+        if raw.endswith(b"/") and raw.strip(b"/"):  # else the directory behind the symlink would be emptied first
+            st = await self.lstat(raw.rstrip(b"/"))
         if not mode_bits.S_ISDIR(st.st_mode):
             raise at_path(fail(errno.ENOTDIR), self._caller.named(path))
         top = "/" if st.st_ino == ROOT_GFID.ino else os.fsdecode(path)  # a path such as `/a/..` means the root too

@@ -657,6 +657,45 @@ def test_a_file_that_is_written_has_no_name_that_pandas_2_would_open_on_the_loca
         assert text.name == "/c"
 
 
+@pytest.mark.parametrize(("source", "target"), [("", ""), ("/", ""), ("", "/"), ("", "/new")])
+def test_a_folder_with_brackets_is_copied_as_any_other(
+    fs: VolumeFileSystem, tmp_path: Path, source: str, target: str
+) -> None:
+    def copied(name: str) -> list[str]:
+        local, own = tmp_path / str(len(name)), f"/{len(name)}"
+        fs.pipe({f"{own}/{name}/e/f": b"", f"{own}/{name}/g": b"", f"{own}/cp/old": b"", f"{own}/put/old": b""})
+        (local / "got").mkdir(parents=True)
+        fs.cp(f"{own}/{name}{source}", f"{own}/cp{target}", recursive=True)
+        fs.get(f"{own}/{name}{source}", f"{local}/got{target}", recursive=True)
+        fs.get(f"{own}/{name}", f"{local}/{name}", recursive=True)
+        fs.put(f"{local}/{name}{source}", f"{own}/put{target}", recursive=True)
+        found = [each.removeprefix(own) for each in fs.find(own)] + [
+            str(each.relative_to(local)) for each in local.rglob("*")
+        ]
+        return sorted(each.replace(name, "NAME") for each in found)
+
+    assert copied("Rome [2019]") == copied("Rome 2019")
+
+
+def test_brackets_in_a_list_and_above_a_pattern_are_those_of_names(fs: VolumeFileSystem, tmp_path: Path) -> None:
+    for name in ("x1", "x[1]"):
+        (tmp_path / name).write_text(name)
+    fs.put([f"{tmp_path}/x1", f"{tmp_path}/x[1]"], "/t[1]/")
+    fs.pipe("/t1/other", b"")
+    fs.mv("/t[1]/*", "/moved/")
+    fs.rm([])
+    assert fs.find("/") == ["/moved/x1", "/moved/x[1]", "/t1/other"]
+
+
+def test_a_symlink_is_not_moved_onto_its_own_file(fs: VolumeFileSystem) -> None:
+    fs.pipe({"/trip/a": b"photo", "/trip/b": b"other"})
+    fs.symlink("/trip/a", "/a")
+    with pytest.raises(OSError, match="symlink to the file that it would replace"):
+        fs.mv("/a", "/trip/")
+    fs.mv("/a", "/trip/b")
+    assert fs.cat("/trip/a") == fs.cat("/trip/b") == b"photo"
+
+
 def test_a_name_that_exists_is_no_pattern(fs: VolumeFileSystem, tmp_path: Path) -> None:
     """`report[1].csv` is what browsers call a second download; as a pattern it means `report1.csv`."""
     (tmp_path / "x[1]").write_bytes(b"own")

@@ -53,3 +53,15 @@ def file_of(version: bytes) -> bytes:
     found = KEPT.search(version)
     ending = (found and found[2]) or b""
     return version[: version.rindex(b".conflict-")] + ending
+
+
+def may_be_shortened(name: bytes) -> bool:
+    """A cut leaves up to three bytes unused."""
+    return len(name) >= NAME_BYTES_MAX - 3
+
+
+def may_be_version_of(version: bytes, file: bytes) -> bool:
+    """For a version with a shortened name."""
+    beginning = version[: version.rindex(b".conflict-")]
+    ending = file_of(version).removeprefix(beginning)
+    return file.startswith(beginning) and file.endswith(ending) and not is_kept_version(file)

@@ -45,16 +45,26 @@ def any_path(text: str) -> VolumePath | str:
     """A path inside a volume, or a local one.
 
     The first `:/` divides spec and path; in `gluster://HOST/ID:/path` it is the second. A local path that contains `:/`
-    is written `./a:/b`. ENOENT: there is no such spec, and a volume of a cluster may be meant.
+    is written `./a:/b`; that is in a volume only if there is a file `a`, and nothing named `a:`. ENOENT: there is no
+    such spec, and a volume of a cluster may be meant.
     """
     scheme = SCHEME if text.startswith(SCHEME) else ""
     spec, divider, path = text.removeprefix(scheme).partition(":/")
     spec = scheme + spec
-    if not divider or not spec or text.startswith("./"):
+    is_local = text.startswith("./") and (not os.path.isfile(spec) or os.path.lexists(f"{spec}:"))
+    if not divider or not spec or is_local:
         return text
     if in_cluster(text) and not os.path.lexists(spec):  # only here is the whole text known
         raise OSError(errno.ENOENT, not_found(text, spec), spec)
     return VolumePath(spec, "/" + path)
+
+
+def is_same_spec(one: str, other: str) -> bool:
+    """A relative path and an absolute one may name one file."""
+    (above, name), (its_above, its_name) = os.path.split(one), os.path.split(other)
+    return one == other or (
+        name == its_name and os.path.isfile(one) and os.path.realpath(above) == os.path.realpath(its_above)
+    )
 
 
 def path_or_root(text: str) -> VolumePath:

@@ -24,6 +24,7 @@ from .arguments import (
     add_command,
     add_spec_options,
     any_path,
+    is_same_spec,
     spec_options_of,
     with_divider,
     with_slash,
@@ -122,7 +123,7 @@ def _way_out(args: argparse.Namespace, graph: Graph, source: str, spec: str) -> 
 async def _require_copy(args: argparse.Namespace, source: VolumePath | str, target: VolumePath | str) -> None:
     if isinstance(source, str):
         raise Usage(f"{source}: --copy reads one copy of a volume: write SPEC:/path")
-    if isinstance(target, VolumePath) and target.spec == source.spec:
+    if isinstance(target, VolumePath) and is_same_spec(target.spec, source.spec):
         raise Usage(
             f"{target}: with --copy the volume itself is not open: copy to a local path first, then from there to the"
             " volume"

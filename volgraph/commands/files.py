@@ -18,7 +18,7 @@ from ..directories import DirEntry
 from ..files import IO_BYTES_MAX
 from ..probing import advice
 from ..volume import Volume
-from .arguments import Usage, VolumePath, add_command, add_spec_options, full_path, path_or_root
+from .arguments import Usage, VolumePath, add_command, add_spec_options, full_path, is_same_spec, path_or_root
 from .missing_paths import NOT_MADE_ABOVE, say_what_is_meant, say_what_to_make
 from .new_mirror import warn_if_new
 from .running import run
@@ -237,12 +237,16 @@ async def rm(args: argparse.Namespace, volume: Volume, where: VolumePath) -> Non
 
 
 async def mv(args: argparse.Namespace) -> None:
+    from ..lossy_moves import refuse_link_onto_its_file
+
     old, new = full_path(args.old), full_path(args.new)
-    if old.spec != new.spec:
+    if not is_same_spec(old.spec, new.spec):
         raise Usage("mv works within one volume: use cp, then rm")
     async with opened(args, old.spec) as volume:
         try:
-            await volume.rename(old, await goal_of(volume, old, new))
+            goal = await goal_of(volume, old, new)
+            await refuse_link_onto_its_file(volume, old, goal)
+            await volume.rename(old, goal)
         except OSError as error:
             await say_what_is_meant(volume, old, error)
             await say_what_to_make(volume, new, error)

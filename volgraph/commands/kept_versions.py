@@ -39,24 +39,26 @@ async def kept_versions(args: argparse.Namespace, where: VolumePath) -> int:
                 await (volume.rmtree(path) if is_directory else volume.unlink(path))
             about = f"{size}  {when(st.st_mtime_ns // 10**9)}"
             print(printable(f"{'discarded' if args.discard else 'kept':11}  {name_of(path)}  {about}"))
+        version = next((path for path, st in found if not stat.S_ISDIR(st.st_mode)), "")
+        file = version and await _real_file_of(volume, version)
         strays = [each for each in await look_over(volume.graph, where.path, change=False) if each.kind == "stray"]
     words = SpecWords(where.spec, spec_options_of(args))
     print(f"{len(found):,} {'discarded' if args.discard else 'kept'}")
     if found and not args.discard:
-        print(*_advice(found, newer, where, words), sep="\n")
+        print(*_advice(found, newer, file, where, words), sep="\n")
     for line in found_lines([each for each in strays if versions_among([each])], words):
         print(line)  # a cluster/unify shows what a mirror below it has kept from its next heal on
     return 0
 
 
 def _advice(
-    found: Sequence[tuple[str, os.stat_result]], newer: int, where: VolumePath, words: SpecWords
+    found: Sequence[tuple[str, os.stat_result]], newer: int, file: str, where: VolumePath, words: SpecWords
 ) -> Iterator[str]:
-    """A directory is no mere version: its files may be nowhere else."""
+    """`file`: that of the first version. A directory is no mere version: its files may be nowhere else."""
     directories = [path for path, st in found if stat.S_ISDIR(st.st_mode)]
     files = [path for path, st in found if not stat.S_ISDIR(st.st_mode)]
     if files:
-        take = words.command("mv", path=files[0], after=f"{where.spec}:{_file_of(files[0])}")
+        take = words.command("mv", path=files[0], after=f"{where.spec}:{file}")
         yield f"To take one in place of its file: {take}"
     if directories:
         keep = words.command("mv", path=directories[0], after=f"{where.spec}:{_file_of(directories[0])}-2")
@@ -70,7 +72,7 @@ def _advice(
 async def _is_newer(volume: Volume, version: str, st: os.stat_result) -> bool:
     """Than the file beside which it was kept: then it may be the only copy of the latest work."""
     try:
-        return st.st_mtime_ns > (await volume.lstat(_file_of(version))).st_mtime_ns
+        return st.st_mtime_ns > (await volume.lstat(await _real_file_of(volume, version))).st_mtime_ns
     except OSError:  # the file was removed
         return True
 
@@ -80,6 +82,19 @@ def _file_of(version: str) -> str:
 
     above, name = os.path.split(version)
     return os.path.join(above, os.fsdecode(file_of(os.fsencode(name))))
+
+
+async def _real_file_of(volume: Volume, version: str) -> str:
+    """The same, also if the name of the version was shortened."""
+    from volgraph.translators.cluster.file_names import may_be_shortened, may_be_version_of
+
+    above, name = os.path.split(version)
+    if may_be_shortened(os.fsencode(name)) and not await volume.exists(_file_of(version)):
+        names = await volume.listdir(above)
+        files = [each for each in names if may_be_version_of(os.fsencode(name), os.fsencode(each))]
+        if len(files) == 1:
+            return os.path.join(above, files[0])
+    return _file_of(version)
 
 
 def versions_among(healed: Iterable[HealItem | Finding]) -> int:

@@ -17,7 +17,7 @@ from ..fetching import SCHEME, fetched, fetched_when_started
 from ..opening import YAML, graph_of, volume_on
 from ..shell_words import quoted
 from ..volume import Volume
-from .arguments import WAIT_SECONDS, Usage
+from .arguments import WAIT_SECONDS, Usage, is_same_spec
 
 
 def params(args: argparse.Namespace) -> dict[str, str]:
@@ -109,6 +109,7 @@ async def volumes(args: argparse.Namespace) -> AsyncIterator[Callable[[str], Awa
         found: dict[str, Volume] = {}
 
         async def volume_of(spec: str) -> Volume:
+            spec = next((each for each in found if is_same_spec(each, spec)), spec)
             if spec not in found:
                 found[spec] = await stack.enter_async_context(opened(args, spec))
             return found[spec]

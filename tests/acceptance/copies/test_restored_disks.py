@@ -353,3 +353,22 @@ def test_a_backup_without_xattrs_and_times_never_hides_what_the_volume_has(a: Pa
     beside = {f"{name}.conflict-b": old[name] for name in ("d/f", "d/longer", "d/kind")}
     links = {"d/link": now["d/f"], "d/link.conflict-b": now["d/same"]}
     assert found == {**links, "d/kind/": b"", **now, **beside}
+
+
+def test_an_edit_with_an_old_time_is_kept_though_a_folder_was_renamed_on_the_restored_disk(a: Path, b: Path) -> None:
+    """The repair of the folder's handle changes the time by which the edit is told."""
+    with mirror(a, b) as vol:
+        vol.makedirs("/x/album")
+        vol.mkdir("/docs")
+        vol.write_bytes("/docs/f", b"old")
+    backup = saved(b)
+    synced(a, b, other=b"new")
+    restored(backup, b)
+    time.sleep(0.02)
+    (b / "docs/f").write_bytes(b"my edit")
+    os.utime(b / "docs/f", (10**9, 10**9))
+    time.sleep(0.02)
+    (b / "x/album").rename(b / "x/renamed")
+    with mirror(a, b) as vol:
+        vol.heal(accept="b")
+    assert b"my edit" in common(a, b).values()

@@ -26,6 +26,7 @@ from volgraph.graph import (
     XattropKind,
     fail,
 )
+from volgraph.keeping.staleness import look_for_stale_copies
 from volgraph.testing.time.loop import BACKENDS, run
 from volgraph.testing.time.network import SimNetwork
 from volgraph.translators.cluster.afr import Afr
@@ -194,6 +195,107 @@ async def test_a_restored_copy_that_was_found_out_is_not_used_alone(way_out: str
             assert (await afr_of(bench).heal(full=True)).clean
     async with mirror(stores, off=[0]) as bench:
         assert await bench.read("d/f") == (b"today" if way_out == "accept" else b"precious")
+
+
+async def replace_first(stores: list[MemoryStore]) -> None:
+    stores[0] = disks(1)[0]
+    async with mirror(stores) as bench:
+        await afr_of(bench).accept("b0")
+        assert (await afr_of(bench).heal(full=True)).clean
+
+
+async def test_a_backup_from_before_the_other_disk_was_replaced_is_the_one_that_is_kept_out() -> None:
+    stores = await used(2)
+    backup = deepcopy(stores[1])
+    await replace_first(stores)
+    await written(stores, b"today")
+    async with mirror([stores[0], backup]) as bench:
+        assert afr_of(bench).known.reasons == {"b1": WHY}
+        await afr_of(bench).accept("b1")
+        assert (await afr_of(bench).heal(full=True)).clean
+        assert await bench.read("d/f") == b"today"
+        assert bench.images_equal()
+
+
+@pytest.mark.parametrize("restored", [False, True])
+@pytest.mark.parametrize("fate", ["forgotten", "replaced", "forgotten and replaced"])
+async def test_a_disk_that_turns_up_keeps_what_a_restored_copy_never_had(fate: str, restored: bool) -> None:
+    stores = await used(2)
+    backup = deepcopy(stores[1])
+    for _ in range(5):
+        await written(stores, b"only on the first")
+    found, stores[1] = stores[0], backup if restored else stores[1]
+    if "forgotten" in fate:
+        async with mirror(stores, off=[0]) as bench:
+            await afr_of(bench).take_out("b0")
+    if "replaced" in fate:
+        await replace_first(stores)
+    await written(stores, b"today", off=[] if "replaced" in fate else [0])
+
+    async with mirror([found, stores[1]]) as bench:
+        assert afr_of(bench).copies.up == {1}
+        await afr_of(bench).accept("b0")
+        assert (await afr_of(bench).heal(full=True)).clean
+        assert await bench.read("d/f") == b"today"
+        assert (b"only on the first" in {each.content for each in found.image().values()}) == restored
+
+
+async def test_a_program_that_has_seen_the_newer_copy_marks_the_restored_one_without_it() -> None:
+    stores = await used(2)
+    backup = deepcopy(stores[1])
+    await written(stores, b"today")
+    async with mirror(stores) as bench:
+        bench.switches[0].turn(False)
+        with bench.without(1):
+            bench.bricks[1].store = backup
+    async with mirror([stores[0], backup], off=[0]) as bench:
+        assert "it misses changes that b0 has" in bench.top.down_reason
+
+
+async def test_a_restored_copy_is_accepted_once_a_dead_one_is_forgotten() -> None:
+    stores = await used(3)
+    backup = deepcopy(stores[1])
+    await written(stores, b"today")
+    stores[1] = backup
+    async with mirror(stores, off=[0], quorum_type="none") as bench:
+        await afr_of(bench).take_out("b0")
+    async with mirror(stores, off=[0], quorum_type="none") as bench:
+        await afr_of(bench).accept("b1")
+        assert afr_of(bench).copies.up == {1, 2}
+
+
+async def test_a_disk_that_is_restored_in_place_does_not_catch_up_at_the_end_of_the_program() -> None:
+    stores = await used(2)
+    old = dict(stores[1].inodes[ROOT_GFID].xattrs)
+    await written(stores, b"today")
+    async with mirror(stores) as bench:
+        stores[1].inodes[ROOT_GFID].xattrs.update(old)
+        await bench.write("x", b"x")
+    async with mirror(stores) as bench:
+        assert afr_of(bench).known.reasons == {"b1": WHY}
+
+
+@in_virtual_time
+async def test_a_program_that_keeps_a_mirror_finds_a_disk_that_is_restored_in_place() -> None:
+    stores = await used(2)
+    old = dict(stores[1].inodes[ROOT_GFID].xattrs)
+    await written(stores, b"today")
+    async with mirror(stores, self_heal_daemon=True) as bench:
+        look_for_stale_copies(bench.graph)
+        stores[1].inodes[ROOT_GFID].xattrs.update(old)
+        await anyio.sleep(10)
+        assert afr_of(bench).known.reasons == {"b1": WHY}
+
+
+async def test_a_running_program_does_not_go_on_with_the_disks_of_another_mirror() -> None:
+    own, others = await used(2), await used(2)
+    async with mirror(own) as bench:
+        for stores, state in ((others, State.DOWN), (own, State.UP)):
+            with bench.without(0), bench.without(1):
+                for brick, store in zip(bench.bricks, stores, strict=True):
+                    brick.store = store
+            assert bench.top.state is state
+            assert ("another mirror than the one that this program" in bench.top.down_reason) or state is State.UP
 
 
 def test_a_backup_from_a_quiet_time_is_found_soon_after_the_next_change() -> None:

@@ -285,6 +285,16 @@ def test_an_edit_that_keeps_size_and_time_outlives_the_removal_of_its_folder() -
     assert {path: tree[path] for path in tree if path.startswith("q")} == {"q": None, "q/1": b"0006"}
 
 
+def test_folders_that_were_moved_into_each_other_get_their_places_before_a_conflict_in_them_is_decided() -> None:
+    """No path would lead to the conflict, so no person could decide it."""
+    report = after("only 0; write q/new; rename q p/q; only 1; write q/new; rename p q/p").report
+
+    assert [conflict.name for item in report.split_brain for conflict in item.conflicts] == [b"new"]
+    assert [
+        item.reason for item in report.pending if "must be healed first" in item.reason and "moved" in item.reason
+    ] == []
+
+
 def test_of_two_folders_that_were_moved_into_each_other_the_later_move_counts() -> None:
     assert files_after("only 0; rename q p/r/q; only 1; rename p q/p") == ["q/p/1", "q/p/2", "q/p/r/1", "q/p/r/2"]
     assert files_after("only 1; rename p q/p; only 0; rename q p/r/q") == ["p/r/q/1", "p/r/q/2"]

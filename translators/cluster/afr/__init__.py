@@ -54,6 +54,7 @@ children: which children take part
     filling              copies that are not complete yet, and so do not serve alone
     foreign              disks of other mirrors, which are not accepted by mistake
     next_step, strangers    what a person is told about children that are kept out
+    farewells            a disk that has left, and may have what the others never had
     rivals, predecessors    an old disk beside its successor, or beside copies that have all been replaced since
     behind, left_behind, told_behind    a copy that misses what this program, or another one, has changed
     doing_without        tells the servers which copies this program does not count on, for `status`

@@ -115,6 +115,7 @@ class Assembly(ReplicaSet):
             versions=f"{own}.versions.volgraph-id",
             filling=f"{own}.filling.volgraph-id",
             replaced=f"{own}.replaced.volgraph-id",
+            farewells=f"{own}.farewells.volgraph-id",
             used=f"{own}.used.volgraph-id",
             wanted=f"{own}.wanted.volgraph-id",
             incomplete=f"{own}.volgraph-incomplete",
@@ -194,7 +195,8 @@ class Assembly(ReplicaSet):
             for child, have_it in left_behind(self, self.known.blaming).items():
                 if child not in self.known.filling.marks:
                     self.known.filling.notes.append(self.tasks.start(self._note_behind(child, have_it)))
-            self.known.filling.note_older(self.known.milestones.gone_back & self.known.kept_out, self.copies.up)
+            for child in sorted(self.known.milestones.gone_back & self.known.kept_out):
+                self.known.filling.note_older(child, self.known.milestones.witnesses(child))
 
     async def _note_behind(self, child: int, have_it: frozenset[int]) -> None:
         with suppress(OSError):

@@ -135,6 +135,8 @@ class Keys:
     """On the root of a copy that is not complete yet (see `filling`)."""
     replaced: str = ""
     """On each root: the ids of disks that had a place here before (see `predecessors`)."""
+    farewells: str = ""
+    """On each root: the last milestones of those disks, and of forgotten ones (see `farewells`)."""
     used: str = ""
     """On each root: when the copy last took part (see `older_disks`)."""
     wanted: str = ""
@@ -168,7 +170,7 @@ class Keys:
     @own.default
     def _all_names(self) -> frozenset[str]:
         of_changes = (self.dirty, self.own_dirty, self.incomplete, *self.pending, *self.moved)
-        notes = (self.compared, self.history, self.versions, self.used, self.wanted)
+        notes = (self.compared, self.history, self.versions, self.used, self.wanted, self.farewells)
         return frozenset(
             (*of_changes, self.identity, self.copies, self.replaced, self.filling, *notes, *self.milestones)
         )

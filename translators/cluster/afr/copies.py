@@ -174,6 +174,8 @@ class Copies:
     """Changes with a transaction of their own, until the last step of that is done."""
     forgotten: frozenset[int] = attrs.field(init=False, default=NOBODY)
     """Copies that the spec leaves out, and that a person has taken out for good since this program has started."""
+    told_of_moves: bool = attrs.field(init=False, default=False)
+    """The log has said that a listing may lack directories until a heal."""
     parted: set[Gfid] = attrs.field(init=False, factory=set)
     """Long files that a person has renamed on some copies, so that they have several names. They cannot be written
     until a heal has made a file of its own for each name."""

@@ -286,6 +286,7 @@ class Brick:
             return False
         if known is not None and not known.st_nlink:
             self.directories.drop(gfid)
+        self.handles.about_to_repair(gfid)
         self.spare_room.lend(partial(self.handles.point, gfid, place))
         self.directories.stands(gfid, place, found.st)
         self._handle_made(parent, gfid, found)

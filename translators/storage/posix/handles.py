@@ -55,6 +55,8 @@ class Handles:
     fd: int
     _prepared: bytearray = attrs.field(factory=lambda: bytearray(1 << 16), init=False)
     """1 for each folder of handles that exists or existed, indexed by the first two bytes of its gfids."""
+    _before_repair: dict[bytes, int] = attrs.field(factory=dict, init=False)
+    """By these two bytes, the ctime of a folder."""
 
     def stat(self, gfid: Gfid) -> os.stat_result | None:
         """Attributes of the handle itself: of the object, unless that is a directory. None if there is no handle."""
@@ -64,11 +66,20 @@ class Handles:
             return None
 
     def folder_time_ns(self, gfid: Gfid) -> int:
-        """The ctime of the folder of a handle. ENODATA: there is none."""
+        """The ctime of the folder of a handle, from before this program has repaired one in it. ENODATA: there is
+        none."""
+        if gfid[:2] in self._before_repair:
+            return self._before_repair[gfid[:2]]
         try:
             return self.disk.stat(handle_name(gfid)[:5], dir_fd=self.fd, follow_symlinks=False).st_ctime_ns
         except FileNotFoundError:
             raise fail(errno.ENODATA, gfid.text) from None
+
+    def about_to_repair(self, gfid: Gfid) -> None:
+        """A person has changed the disk itself. The time of the folder tells which files on a restored one were
+        edited, too, and the repair would hide that."""
+        with suppress(OSError):
+            self._before_repair[gfid[:2]] = self.folder_time_ns(gfid)
 
     def place(self, gfid: Gfid) -> Place | None:
         """The parent and name that the handle of a directory says. None if there is no such handle."""

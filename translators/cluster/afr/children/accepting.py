@@ -21,6 +21,7 @@ from ..reads.inspecting import ABSENT
 from ..reads.listing import entries_of, inside
 from ..replica_set import ReplicaSet
 from ..verdict import contents_of, naming_full_copy
+from . import farewells
 from .advice import has_files
 from .doing_without import require_used_by_none
 from .foreign import ForeignDisk, foreign
@@ -80,7 +81,11 @@ async def accept(afr: ReplicaSet, known: KnownChildren, name: str, join: bool = 
         older = None
         if forgotten := was_forgotten(child, known.identities):
             await leave_to_a_person(afr, child, others)
-        if forgotten or went_back or known.reasons.get(name) == REPLACED:
+        has_left = forgotten or known.reasons.get(name) == REPLACED
+        left = await farewells.on_roots(afr, others)
+        own_id, number = (known.identities[child] or Identity(NO_ID, ())).own, known.milestones.own_number(child)
+        last_seen = farewells.last_seen(left, own_id)
+        if went_back or (has_left and (last_seen is None or number <= last_seen)):
             older = OlderDisk(afr, child, others, await last_use(afr, child))
         await owe_everything(afr, child, others, drop_its_blame=not forgotten, older=older)
         await known.filling.begin(child, others, all_owed=True)
@@ -95,8 +100,10 @@ async def accept(afr: ReplicaSet, known: KnownChildren, name: str, join: bool = 
         copies = packed_keys([afr.copies.keys.pending[copy] for copy in members])
         milestones = dict(zip(members, milestone_keys(afr.name, len(members)), strict=True))
         passed = {milestones[copy]: number for copy, number in known.milestones.present(child).items() if copy in ids}
+        leaving = {} if went_back else {own_id if forgotten else NO_ID: number, before: known.milestones.noted(child)}
         for place in (*sorted(others), child):
             values = {
+                **farewells.with_those_of(afr, left, leaving),
                 afr.copies.keys.identity: Identity(ids[place], tuple(ids.values())).packed,
                 afr.copies.keys.copies: copies,
                 afr.copies.keys.replaced: predecessors,
@@ -127,7 +134,8 @@ def _right_children(afr: ReplicaSet, known: KnownChildren, child: int) -> frozen
     if name in silent:
         node = afr.children[child]
         raise fail(errno.ENOTCONN, f"{name} cannot be filled: {node.down_reason or 'no answer yet'}{_first(node)}")
-    if silent := [each for each in silent if not is_on_no_list(afr.copies.names.index(each), identities)]:
+    lists = {number: identity for number, identity in identities.items() if number not in known.milestones.gone_back}
+    if silent := [each for each in silent if not is_on_no_list(afr.copies.names.index(each), lists)]:
         once = f"once {', '.join(silent)} can be asked, which may have newer files"
         lost = f"only if {silent[0]} is lost for good: heal --forget {silent[0]}"
         raise fail(errno.ENOTCONN, f"{afr.name}: {name} can be accepted {once} ({lost})")

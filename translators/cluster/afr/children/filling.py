@@ -145,11 +145,11 @@ class Filling:
             if await nothing_is_marked(self._afr):  # another program has healed all meanwhile
                 await self.end([child])
 
-    def note_older(self, children: Collection[int], sources: Collection[int]) -> None:
-        """Mark copies that are older states of themselves, without waiting for it."""
-        for child in sorted(set(children) - self.marks.keys() - self._being_marked) if sources else ():
+    def note_older(self, child: int, sources: Sequence[int]) -> None:
+        """Mark a copy that is an older state of itself, without waiting for it."""
+        if sources and child not in self.marks and child not in self._being_marked:
             self._being_marked.add(child)
-            self.notes.append(self._afr.tasks.start(self._mark_older(child, sorted(sources))))
+            self.notes.append(self._afr.tasks.start(self._mark_older(child, sources)))
 
     async def _mark_older(self, child: int, sources: Sequence[int]) -> None:
         """If a copy cannot store the mark, it is kept out only beside the others. A mark that is there stays: another

@@ -23,6 +23,7 @@ from ..locks.child_locks import InodeLock
 from ..locks.held import held
 from ..reads.inspecting import ABSENT
 from ..replica_set import ReplicaSet
+from . import farewells
 from .identities import Identity
 from .known_children import KnownChildren
 from .left_out import packed
@@ -99,7 +100,7 @@ async def _remove_from_lists(afr: ReplicaSet, known: KnownChildren, copy: int, o
     """Remove the copy from the lists of ids and keys on all roots. Copies behind it move up by one place, and
     take their milestones along: another program may have the mirror open, and would take lower numbers for
     older states."""
-    call = afr.copies.own_call()
+    call, gone = afr.copies.own_call(), await farewells.on_roots(afr, others)
     for child in others:
         identity = known.identities[child]
         if identity is None:
@@ -109,6 +110,7 @@ async def _remove_from_lists(afr: ReplicaSet, known: KnownChildren, copy: int, o
         after = dict(zip(left, milestone_keys(afr.name, len(left)), strict=True))
         found = (await node.lookup(call.with_xdata(dict.fromkeys(before, NUMBER.size)), ROOT_LOC)).xdata or {}
         values = {
+            **farewells.with_those_of(afr, gone, {identity.at(copy): known.milestones.noted(copy)}),
             afr.copies.keys.identity: Identity(identity.own, tuple(map(identity.at, left))).packed,
             afr.copies.keys.copies: packed([afr.copies.keys.pending[each] for each in left]),
         }

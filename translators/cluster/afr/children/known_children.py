@@ -48,7 +48,7 @@ from volgraph.translators.storage.heal_index import COUNT_KEY, COUNT_VALUE
 from ..changelog import milestone_keys
 from ..replica_set import ReplicaSet
 from .filling import Filling
-from .identities import CREATE, ID_BYTES, NO_ID, Admission, Identity, admit, agreeing, is_on_no_list
+from .identities import ANOTHER_MIRROR, CREATE, ID_BYTES, NO_ID, Admission, Identity, admit, agreeing, is_on_no_list
 from .left_out import Places, known_keys, packed, unpacked
 from .milestones import Milestones
 from .new_copies import questions
@@ -109,6 +109,8 @@ class KnownChildren:
         self._admission = Admission(frozenset())
         self._new_ids: tuple[bytes, ...] = ()
         """The ids that this client proposes at first use."""
+        self._ids_used: set[bytes] = set()
+        """Those on the lists of the children that have taken part."""
         self._volume_ids: dict[int, bytes] = {}
         """By child that is a GlusterFS volume, the id that glusterd has given it."""
         self._places = Places()
@@ -408,7 +410,11 @@ class KnownChildren:
             gone_back = self._milestones.gone_back
             identities = self._confirmed
             older = replaced(identities, self._milestones.notes) | replaced_before(identities, self.predecessors)
+            if not serving:  # else the others keep it out
+                older |= dict.fromkeys(self._of_another_mirror(identities), ANOTHER_MIRROR)
             self._admission = admit(names, identities, serving, new_ids, gone_back, unfilled, older)
+            for child in self._admission.admitted:
+                self._ids_used.update(getattr(identities[child], "everyone", ()))
         admission = self._admission
         if admission.write is None or afr.copies.up - admission.admitted:
             self._take_part(admission.admitted, better)
@@ -420,6 +426,16 @@ class KnownChildren:
             self._go_on(self._write_identity(*admission.write))
         elif self.settled and (lost := self._lost_identity()) is not None:
             self._go_on(self._write_identity(*lost, CREATE))
+
+    def _of_another_mirror(self, identities: Mapping[int, Identity | None]) -> list[int]:
+        """The children that share no id with the copies that this program has used. All servers may be back without
+        their disks, and a command may have begun a new mirror there: the program would find all its files gone."""
+        used = self._ids_used - {NO_ID}
+        return [
+            child
+            for child, identity in identities.items()
+            if used and identity and used.isdisjoint((*identity.everyone, *self.predecessors.get(child, ())))
+        ]
 
     def _lost_identity(self) -> tuple[int, Identity] | None:
         """A GlusterFS volume loses the attributes of its root when it moves to other bricks. Its id here is the one

@@ -24,18 +24,20 @@ one for them. Bricks of GlusterFS have no milestones.
 
 from __future__ import annotations
 
+import errno
 import math
 import struct
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol
 
-from volgraph.graph import ROOT_LOC, Call, XattropKind, Xdata
+from volgraph.graph import ROOT_LOC, Call, XattropKind, Xdata, fail
 from volgraph.graph.lazy_attrs import frozen
 from volgraph.translators.cluster.synced_root import INTERNAL_PID, synced
 
 from ..on_record import keeps_record
 from ..replica_set import ReplicaSet
+from . import farewells, predecessors
 from .identities import NO_ID, Identity
 from .older_disks import time_of_use
 
@@ -64,6 +66,12 @@ class Word:
     """By place: its own number, and those that it has noted of the others."""
     moment: int
     """When it answered (`Milestones.moment`)."""
+    predecessors: tuple[bytes, ...]
+    farewells: farewells.Farewells
+
+    def went_on_without(self, disk: bytes) -> bool:
+        """Does this child know that the disk with this id was replaced or forgotten?"""
+        return disk in self.predecessors or farewells.last_seen(self.farewells, disk) is not None
 
 
 class Known(Protocol):
@@ -107,7 +115,8 @@ class Milestones:
     @property
     def asked(self) -> dict[str, int]:
         """The keys that the xdata of a lookup of the root must hold, to get the milestones."""
-        return dict.fromkeys(self._afr.copies.keys.milestones, NUMBER.size)
+        keys = self._afr.copies.keys
+        return dict.fromkeys(keys.milestones, NUMBER.size) | {keys.farewells: farewells.BYTES_MAX}
 
     @property
     def notes(self) -> dict[int, tuple[int, ...]]:
@@ -131,7 +140,9 @@ class Milestones:
             return set()
         self.know_a_copy = self.know_a_copy or identity.own != NO_ID
         milestones = tuple(_number(xdata.get(key)) for key in self.known.milestones_on(child))
-        self._answers[child] = Word(identity, milestones, self.moment)
+        keys = self._afr.copies.keys
+        gone = predecessors.read(xdata.get(keys.replaced)), farewells.read(xdata.get(keys.farewells))
+        self._answers[child] = Word(identity, milestones, self.moment, *gone)
         again = {other for other in self._answers if self._knows_better(child, other)} - self.gone_back
         noted = [word.moment for witness, word in self._answers.items() if self._knows_better(witness, child)]
         if not noted:
@@ -143,10 +154,27 @@ class Milestones:
         return again
 
     def _knows_better(self, witness: int, child: int) -> bool:
-        """True if the witness has noted a higher number than the child has. A copy of another volume is no witness."""
+        """True if the witness has noted a higher number than the child has. A copy of another volume is no witness, nor
+        is one that the child has gone on without. But the child need not know the witness: its backup may be from the
+        time of the witness's predecessor."""
         one, other = self._answers[witness], self._answers[child]
-        further = one.milestones[child] > other.milestones[child]
-        return further and one.identity.is_friend(witness, other.identity, child)
+        if one.milestones[child] <= other.milestones[child] or one.identity.at(child) != other.identity.own:
+            return False
+        if not one.identity.fits(witness) or not other.identity.fits(child):
+            return False
+        listed = other.identity.at(witness)
+        return listed == one.identity.own or (listed != NO_ID and not other.went_on_without(one.identity.own))
+
+    def witnesses(self, child: int) -> list[int]:
+        """The copies that have noted a higher number than this one has, also if they are away now."""
+        return [each for each in sorted(self._answers) if child in self._answers and self._knows_better(each, child)]
+
+    def own_number(self, child: int) -> int:
+        return self._answers[child].milestones[child] if child in self._answers else 0
+
+    def noted(self, child: int) -> int:
+        """The highest number that other copies have noted of this one."""
+        return max((word.milestones[child] for each, word in self._answers.items() if each != child), default=0)
 
     def present(self, child: int) -> dict[int, bytes]:
         """By copy, the values for the root of a child that is being accepted. Its own number must not be lower than any
@@ -221,8 +249,12 @@ class Milestones:
         return self._with_milestones[child]
 
     async def _next(self, child: int, step: bytes) -> int:
-        """Raise a child's own number. Returns the number once it is on the disk."""
+        """Raise a child's own number. Returns the number once it is on the disk. ESTALE: its disk was restored below
+        this program, and must not catch up."""
         node, key, call = self._afr.children[child], self.known.milestones_on(child)[child], Call(pid=INTERNAL_PID)
+        before = self.own_number(child)
+        if _number(((await node.lookup(call.with_xdata({key: NUMBER.size}), ROOT_LOC)).xdata or {}).get(key)) < before:
+            raise fail(errno.ESTALE)
         reply = await node.xattrop(call, ROOT_LOC, XattropKind.ADD_ARRAY64, {key: step})
         if child not in self._afr.copies.unfilled:
             await node.setxattr(call, ROOT_LOC, {self._afr.copies.keys.used: await time_of_use(self._afr, child)})

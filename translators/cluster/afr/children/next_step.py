@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from volgraph.graph import Translator, children_first
 
-from .identities import FORGOTTEN, MISPLACED, REPLACED, SAME_COPY, SAME_DISK, STRANGERS, TWIN, UNKNOWN
+from .identities import ANOTHER_MIRROR, FORGOTTEN, MISPLACED, REPLACED, SAME_COPY, SAME_DISK, STRANGERS, TWIN, UNKNOWN
 
 BUG = "there is a bug: "
 """In the reason why a child is kept out, this stands before the words about a bug in a translator."""
@@ -28,6 +28,8 @@ def next_step(child: Translator, why: str, can_be_filled: bool = True) -> str:
         return "correct that code and start the program again; the disk needs nothing"
     if why.startswith(STRANGERS):
         return "is the right disk mounted for each copy? status tells how many files each has"
+    if why == ANOTHER_MIRROR:
+        return "mount the right disk; if this one is meant: start the program again"
     if why == FORGOTTEN:
         return f"heal --accept {name} joins them and lists what differs"
     if why == REPLACED and not can_be_filled:

@@ -506,8 +506,12 @@ class Crawler:
         """While directories wait for nothing but each other: compare all in which the objects without a place stand. If
         that does not help, let one copy decide."""
         up = sorted(self.afr.copies.up)
-        while run.waiting and not run.hindered and len(up) == len(self.afr.children):
+        while run.waiting and len(up) == len(self.afr.children):
             gfids = without_place(run)
+            if run.hindered:
+                gfids &= await self._crossed_beside_conflicts(run)
+                if not gfids:
+                    return
             homes = await homes_of(self.afr, run, product(up, sorted(gfids)))
             # On a copy that has other users, no mark need lead to the directory of what another copy lacks.
             homes |= await homes_of(self.afr, run, product(sorted(self.afr.choice.shared), sorted(run.waiting)))
@@ -516,6 +520,13 @@ class Crawler:
             run.suspicious |= homes
             await self._pass_over(run, homes | run.waiting)
             up = sorted(self.afr.copies.up)
+
+    async def _crossed_beside_conflicts(self, run: WholeRun) -> set[Gfid]:
+        """Other directories may wait for a person's decision. But none helps those that were each moved into the other,
+        and no path leads to a conflict in them before they have a place."""
+        if any(gfid not in run.outcome or run.outcome[gfid][0] is not Result.SPLIT for gfid in run.hindered):
+            return set()
+        return run.crossed | await homes_of(self.afr, run, product(sorted(self.afr.copies.up), sorted(run.crossed)))
 
     async def _forget_moves(self, run: WholeRun) -> None:
         """Take back the marks about moves. They stay until both directories are healed, so all other marked objects

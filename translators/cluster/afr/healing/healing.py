@@ -140,6 +140,8 @@ class Run:
     """Where the objects of the healed directories stand: the directory, and the name in it."""
     with_two_places: set[Gfid] = attrs.field(factory=set)
     """Directories that have different places on two copies. The present pass could not tell which one counts."""
+    crossed: set[Gfid] = attrs.field(factory=set)
+    """Directories that would have to be moved into themselves."""
     leaders: dict[Gfid, int] = attrs.field(factory=dict)
     """By object, the child that decides where it stands, whatever is on record (see `deadlocks`)."""
     ranks: Sequence[int] = ()

@@ -74,6 +74,7 @@ class Places:
             await healing.child(child).rename(healing.call, old, self.at(name))
         except OSError as error:
             if error.errno == errno.EINVAL and iatt.is_dir:
+                healing.run.crossed.add(iatt.gfid)
                 raise AfterOthers(f"on {healing.name(child)} it holds the directory that it moved to") from error
             raise
         if child not in missed and any(missed.get(holder, LACKED) != LACKED for holder in holders):

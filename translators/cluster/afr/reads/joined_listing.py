@@ -8,6 +8,7 @@ volume has removed. Those are on record, and are not listed.
 from __future__ import annotations
 
 import errno
+import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
@@ -19,11 +20,15 @@ from volgraph.graph.lazy_attrs import define
 from ..changelog import Kind
 from ..on_record import OnRecord, missed_by_copies
 from ..replica_set import ReplicaSet
-from .inspecting import ABSENT, copies_of, look, readable_copies
+from .inspecting import ABSENT, copies_of, inspect, look, readable_copies
 from .listing import HIDDEN, entries_of
 from .lookup import lookup
 from .missing_names import owe_names
 
+log = logging.getLogger("volgraph.afr")
+
+DIRECTORY = 4
+"""The `kind` of its entry."""
 ENTRY_BYTES = 24
 """What an entry takes of the size that the caller allows, besides its name."""
 
@@ -168,6 +173,8 @@ class JoinedListing:
                 if name not in self._seen and not name.startswith(HIDDEN):
                     found.setdefault(name, (child, entry))
         standing = await _not_removed(afr, call, gfid, found) if found else []
+        if any(found[name][1].kind == DIRECTORY for name in found.keys() - set(standing)):
+            await _warn_if_used_apart(afr, gfid)
         differ |= {found[name][0]: name for name in standing}
         if differ:
             afr.tasks.start(owe_names(afr, gfid, differ))
@@ -191,6 +198,14 @@ async def _not_removed(afr: ReplicaSet, call: Call, gfid: Gfid, found: dict[byte
         for name, (child, _) in found.items()
         if not (changing or child in missed.get(name, {})) or await _exists(afr, call, Loc(parent=gfid, name=name))
     ]
+
+
+async def _warn_if_used_apart(afr: ReplicaSet, gfid: Gfid) -> None:
+    """A directory is left out of a listing, as the volume has moved or removed it. If each copy has moved one of two
+    directories into the other, neither is listed anywhere until a heal has decided."""
+    if not afr.copies.told_of_moves and (await inspect(afr, afr.copies.own_call(), gfid)).split:
+        afr.copies.told_of_moves = True
+        log.warning("%s: its copies were used apart: until `volgraph heal`, directories may be missing", afr.name)
 
 
 async def _exists(afr: ReplicaSet, call: Call, loc: Loc) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from volgraph.graph import Call, Gfid, Iatt, Loc, LookedUp, Outcome, Translator, fail, wind
 from volgraph.graph.missed import LACKED, UNKNOWN
 
-from ..changelog import Kind
+from ..changelog import Kind, Record
 from ..copies import QUICK_BYTES_MAX, Inspection
 from ..on_record import is_what_it_missed, missed_at, missed_by_copies, missed_nothing_at
 from ..replica_set import ReplicaSet
@@ -170,9 +170,20 @@ async def _without_outdated(
         if missed[child].gfid != iatt.gfid:  # it may have been moved here while these were away
             others -= lacking
         is_moved = missed[child] != LACKED and await _lives_on(afr, iatt.gfid, others)
-        if is_moved or await is_what_it_missed(afr, child, iatt, missed[child]):
+        may_be_old = not _was_written_alone(afr, child, outcomes)
+        if is_moved or (may_be_old and await is_what_it_missed(afr, child, iatt, missed[child])):
             del there[child], left[child]
     return {child: outcome for child, outcome in left.items() if child not in lacking} or left
+
+
+def _was_written_alone(afr: ReplicaSet, child: int, outcomes: Mapping[int, Outcome[LookedUp]]) -> bool:
+    """Has the file on this copy taken a write that all others missed? Then a heal does not remove it, though its size
+    and time may be those on record."""
+    reply, others = outcomes[child].reply, outcomes.keys() - {child}
+    if afr.copies.quorum.overlaps or not others or not reply.iatt.is_file:
+        return False
+    record = Record.read(afr.copies.keys, reply.xdata)
+    return all(record.pending[other][Kind.DATA] for other in others)
 
 
 async def _lives_on(afr: ReplicaSet, gfid: Gfid, children: Collection[int]) -> bool:
