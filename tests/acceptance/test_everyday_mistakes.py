@@ -94,14 +94,22 @@ def test_a_listing_warns_of_folders_that_were_moved_into_each_other(caplog: pyte
 
 def test_an_edit_that_keeps_size_and_time_is_not_taken_for_the_file_that_the_other_disk_has_removed() -> None:
     """A heal calls it a conflict. So a lookup must, too, or nobody could decide it."""
+    with volgraph.open_sync("p.vol") as vol:
+        vol.write_bytes("/trip/2.jpg", b"photo")
     with without("b") as vol:
-        vol.rename("/trip/1.jpg", "/best.jpg")
+        vol.rename("/trip/2.jpg", "/best.jpg")
+        vol.rename("/2019/1.jpg", "/trip/1.jpg")
         before = vol.stat("/best.jpg")
         vol.write_bytes("/best.jpg", b"PHOTO")
         vol.utime("/best.jpg", ns=(before.st_atime_ns, before.st_mtime_ns))
     with without("a") as vol:
-        vol.unlink("/trip/1.jpg")
-        vol.rename("/2019/1.jpg", "/best.jpg")
+        vol.rename("/2019", "/trip/old")
+        vol.link("/trip/2.jpg", "/trip/old/3.jpg")
+        vol.mkdir("/2019")
+        vol.rmtree("/trip/old")
+        vol.rename("/trip", "/2019/trip")
+        vol.unlink("/2019/trip/2.jpg")
+        vol.rename("/2019/trip/1.jpg", "/best.jpg")
     with volgraph.open_sync("p.vol") as vol:
         with pytest.raises(OSError, match="best") as caught:
             vol.read_bytes("/best.jpg")
