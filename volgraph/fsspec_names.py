@@ -15,7 +15,7 @@ from fsspec.implementations.local import LocalFileSystem, make_path_posix
 from fsspec.utils import other_paths, stringify_path
 
 from .fsspec_calls import on_its_loop
-from .fsspec_paths import copied_to, looks_like_a_pattern, only_stars, outermost, refuse_loss
+from .fsspec_paths import copied_to, looks_like_a_pattern, only_stars, outermost, refuse_loss, with_named_directory
 from .lossy_moves import refuse_link_onto_its_file
 from .volume import Volume
 from .volume_sync import VolumeSync
@@ -183,10 +183,9 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
 
     async def _matching(self, pattern: str, maxdepth: int | None) -> list[str]:
         """A directory that exists is meant itself here, too: `/trip [1]/*` is not about `/trip 1`."""
-        for above in map(str, PurePosixPath(pattern).parents):
-            if has_magic(above) and "*" not in above and await self._is_there(above):
-                pattern = escape(above) + pattern.removeprefix(above)
-                break
+        for above, escaped in with_named_directory(pattern):
+            if await self._is_there(above):
+                return list(await self._glob(escaped, maxdepth=maxdepth))
         return list(await self._glob(pattern, maxdepth=maxdepth))
 
     async def _is_there(self, path: str) -> bool:
@@ -242,6 +241,8 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
             top, into = os.path.abspath(lpath), _goes_into(lpath, rpath, await self._isdir(rpath))
             lpath = LocalFileSystem().find(top, kwargs.get("maxdepth"), withdirs=True)
             rpath = copied_to(top, lpath, self._strip_protocol(rpath), into)
+        elif looks_like_a_pattern(lpath):
+            lpath = next((escaped for above, escaped in with_named_directory(lpath) if os.path.isdir(above)), lpath)
         await super()._put(lpath, rpath, recursive=recursive, **kwargs)
 
     async def _get(self, rpath: Any, lpath: Any, recursive: bool = False, **kwargs: Any) -> None:

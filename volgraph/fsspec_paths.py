@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from glob import escape, has_magic
 from pathlib import PurePosixPath
 
@@ -82,6 +82,15 @@ def looks_like_a_pattern(path: object) -> bool:
 def only_stars(pattern: str) -> str:
     """The pattern in which `?` and `[` stand for themselves."""
     return "*".join(map(escape, pattern.split("*")))
+
+
+def with_named_directory(pattern: str) -> Iterator[tuple[str, str]]:
+    """Each directory in a pattern that may be a name though it looks like a pattern, the longest first; and the pattern
+    in which it stands for itself."""
+    above = pattern
+    while has_magic(above := above.rpartition("/")[0]):
+        if "*" not in above:
+            yield above, escape(above) + pattern.removeprefix(above)
 
 
 def copied_to(top: str, sources: list[str], target: str, into: bool) -> list[str]:

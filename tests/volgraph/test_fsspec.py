@@ -685,6 +685,11 @@ def test_brackets_in_a_list_and_above_a_pattern_are_those_of_names(fs: VolumeFil
     fs.mv("/t[1]/*", "/moved/")
     fs.rm([])
     assert fs.find("/") == ["/moved/x1", "/moved/x[1]", "/t1/other"]
+    for folder, name in (("d[1]", "right"), ("d1", "wrong")):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / name).touch()
+    fs.put(f"{tmp_path}/d[1]/*", "/put/")
+    assert fs.find("/put") == ["/put/right"]
 
 
 def test_a_symlink_is_not_moved_onto_its_own_file(fs: VolumeFileSystem) -> None:

@@ -240,6 +240,32 @@ async def test_a_disk_that_turns_up_keeps_what_a_restored_copy_never_had(fate: s
         assert (b"only on the first" in {each.content for each in found.image().values()}) == restored
 
 
+async def test_a_forgotten_disk_keeps_its_files_if_the_backup_is_from_before_its_time() -> None:
+    stores = await used(2)
+    backup = deepcopy(stores[1])
+    await written(stores, b"only on the first")
+    await replace_first(stores)
+    stores[1] = backup
+    async with mirror(stores, off=[0]) as bench:
+        await afr_of(bench).take_out("b0")
+    async with mirror(stores) as bench:
+        await afr_of(bench).accept("b0")
+        await afr_of(bench).heal(full=True)
+    assert b"only on the first" in {each.content for each in stores[0].image().values()}
+
+
+async def test_a_forgotten_disk_keeps_no_copy_out_that_has_come_after_its_time() -> None:
+    stores = await used(3)
+    async with mirror(stores, off=[1]) as bench:
+        await afr_of(bench).take_out("b1")
+    await replace_first(stores)
+    stores[2] = disks(1)[0]
+    async with mirror(stores) as bench:
+        assert afr_of(bench).known.reasons.keys() == {"b1", "b2"}
+        await afr_of(bench).accept("b2")
+        await filled(bench, "b1")
+
+
 async def test_a_program_that_has_seen_the_newer_copy_marks_the_restored_one_without_it() -> None:
     stores = await used(2)
     backup = deepcopy(stores[1])

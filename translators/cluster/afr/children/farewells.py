@@ -40,6 +40,14 @@ def last_seen(farewells: Farewells, disk: bytes) -> int | None:
     return farewells.get(disk[:_ID_BYTES])
 
 
+def may_have_more(farewells: Farewells, disk: bytes, number: int, predecessors: Collection[bytes]) -> bool:
+    """For a disk that turns up with this milestone: may it have changes that the volume never had? Also if the others
+    have never heard of it, as their backup is from before its time. Without any farewell an older version has let it
+    go, and nothing tells."""
+    last = last_seen(farewells, disk)
+    return number > last if last is not None else bool(farewells) and disk not in predecessors
+
+
 async def on_roots(afr: ReplicaSet, children: Collection[int]) -> Farewells:
     found, key = dict[bytes, int](), afr.copies.keys.farewells
     for child in sorted(children):

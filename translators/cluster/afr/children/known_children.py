@@ -48,7 +48,19 @@ from volgraph.translators.storage.heal_index import COUNT_KEY, COUNT_VALUE
 from ..changelog import milestone_keys
 from ..replica_set import ReplicaSet
 from .filling import Filling
-from .identities import ANOTHER_MIRROR, CREATE, ID_BYTES, NO_ID, Admission, Identity, admit, agreeing, is_on_no_list
+from .identities import (
+    ANOTHER_MIRROR,
+    CREATE,
+    ID_BYTES,
+    NO_ID,
+    REPLACED,
+    Admission,
+    Identity,
+    admit,
+    agreeing,
+    is_on_no_list,
+    was_forgotten,
+)
 from .left_out import Places, known_keys, packed, unpacked
 from .milestones import Milestones
 from .new_copies import questions
@@ -410,6 +422,9 @@ class KnownChildren:
             gone_back = self._milestones.gone_back
             identities = self._confirmed
             older = replaced(identities, self._milestones.notes) | replaced_before(identities, self.predecessors)
+            for child in identities:  # it may share no id any more with those that are here
+                if self._milestones.is_given_up(child, identities) and not was_forgotten(child, identities):
+                    older.setdefault(child, REPLACED)
             if not serving:  # else the others keep it out
                 older |= dict.fromkeys(self._of_another_mirror(identities), ANOTHER_MIRROR)
             self._admission = admit(names, identities, serving, new_ids, gone_back, unfilled, older)

@@ -27,7 +27,7 @@ from __future__ import annotations
 import errno
 import math
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol
 
@@ -168,6 +168,13 @@ class Milestones:
     def witnesses(self, child: int) -> list[int]:
         """The copies that have noted a higher number than this one has, also if they are away now."""
         return [each for each in sorted(self._answers) if child in self._answers and self._knows_better(each, child)]
+
+    def is_given_up(self, child: int, others: Collection[int]) -> bool:
+        """Has one of the others gone on without this disk, and not the other way round?"""
+        word, words = self._answers.get(child), [self._answers[each] for each in others if each in self._answers]
+        return word is not None and any(
+            other.went_on_without(word.identity.own) and not word.went_on_without(other.identity.own) for other in words
+        )
 
     def own_number(self, child: int) -> int:
         return self._answers[child].milestones[child] if child in self._answers else 0
