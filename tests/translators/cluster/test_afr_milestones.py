@@ -254,6 +254,19 @@ async def test_a_forgotten_disk_keeps_its_files_if_the_backup_is_from_before_its
     assert b"only on the first" in {each.content for each in stores[0].image().values()}
 
 
+async def test_a_disk_that_went_on_alone_keeps_its_files_if_the_forgotten_one_has_filled_its_successor() -> None:
+    stores = await used(2)
+    async with mirror(stores, off=[1]) as bench:
+        await afr_of(bench).take_out("b1")
+    await written(stores, b"only on the first", off=[1])
+    found = stores[0]
+    await replace_first(stores)
+    async with mirror([found, stores[1]]) as bench:
+        await afr_of(bench).accept("b0")
+        await afr_of(bench).heal(full=True)
+    assert b"only on the first" in {each.content for each in found.image().values()}
+
+
 async def test_a_forgotten_disk_keeps_no_copy_out_that_has_come_after_its_time() -> None:
     stores = await used(3)
     async with mirror(stores, off=[1]) as bench:
