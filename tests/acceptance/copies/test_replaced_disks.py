@@ -87,7 +87,8 @@ def command(run: str, a: Path, b: Path) -> Health | None:
 
 def no_id_of_the_past(disk: Path) -> None:
     """As an older version leaves it."""
-    os.removexattr(disk, REPLACED)
+    for key in (REPLACED, REPLACED.replace("replaced", "farewells")):
+        os.removexattr(disk, key)
 
 
 @pytest.mark.parametrize("has_the_file", [True, False])

@@ -258,7 +258,7 @@ async def test_a_disk_that_went_on_alone_keeps_its_files_if_the_forgotten_one_ha
     stores = await used(2)
     async with mirror(stores, off=[1]) as bench:
         await afr_of(bench).take_out("b1")
-    await written(stores, b"only on the first", off=[1])
+    await written(stores[:1], b"only on the first")
     found = stores[0]
     await replace_first(stores)
     async with mirror([found, stores[1]]) as bench:

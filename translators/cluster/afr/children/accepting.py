@@ -85,9 +85,7 @@ async def accept(afr: ReplicaSet, known: KnownChildren, name: str, join: bool = 
         left = await farewells.on_roots(afr, others)
         own_id, number = (known.identities[child] or Identity(NO_ID, ())).own, known.milestones.own_number(child)
         replaced = {each for other in others for each in known.predecessors.get(other, ())}
-        # If it has let a copy go that the others know nothing of, it went on without them.
-        went_on = not (await farewells.on_roots(afr, [child])).keys() <= left.keys()
-        if went_back or (has_left and not went_on and not farewells.may_have_more(left, own_id, number, replaced)):
+        if went_back or (has_left and not farewells.may_have_more(left, own_id, number, replaced)):
             older = OlderDisk(afr, child, others, await last_use(afr, child))
         await owe_everything(afr, child, others, drop_its_blame=not forgotten, older=older)
         await known.filling.begin(child, others, all_owed=True)

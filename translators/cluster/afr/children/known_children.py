@@ -607,7 +607,7 @@ class KnownChildren:
 
     def members(self, child: int) -> list[int]:
         """The copies that belong to this afr according to a child's root, in the order of its lists."""
-        identity = self.identities[child]
+        identity = self.identities.get(child)
         in_order = self._places_on(child).sorted(range(len(self._afr.copies.keys.pending)))
         return [copy for copy in in_order if identity is not None and identity.at(copy) != NO_ID]
 

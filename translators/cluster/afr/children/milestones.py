@@ -11,8 +11,8 @@ one when a copy takes part again that was away, see `came_up`:
 The key is `trusted.afr.<name of the afr>.<place of the child>.volgraph-milestone`. The place is that in the list of all
 copies (see `left_out`). When a copy is forgotten, those behind it move up by one place, and so do their milestones.
 
-So a child that says 41 where another child has noted 57 has gone back in time. The number of a child that works alone
-stays as it is: no other could note it, and a restored disk would catch up.
+So a child that says 41 where another child has noted 57 has gone back in time. The number of a child stays as it is
+while all others are away: none could note it, and a restored disk would catch up.
 
 A milestone is passed after the changes that it stands for. If it came first, a backup made in between would have the
 number without the changes, and would not be found out.
@@ -80,6 +80,7 @@ class Known(Protocol):
     @property
     def checking(self) -> bool: ...
     def ask(self, child: int) -> None: ...
+    def members(self, child: int) -> list[int]: ...
     def milestones_on(self, child: int) -> Sequence[str]: ...
     async def read_lists(self) -> None: ...
     async def tell_copies(self) -> None: ...
@@ -241,7 +242,8 @@ class Milestones:
         await self.known.read_lists()
         await self.known.tell_copies()
         children = [child for child in sorted(afr.copies.up) if await self._takes_milestones(child)]
-        step = ONE_MORE if len(afr.copies.up) > 1 else NUMBER.pack(0)
+        is_alone = len(afr.copies.up) == 1 and len(self.known.members(min(afr.copies.up))) > 1
+        step = NUMBER.pack(0) if is_alone else ONE_MORE
         for child, number in [(child, afr.tasks.start(self._next(child, step))) for child in children]:
             with suppress(OSError):  # the number may not be on its disk: the others must not note it
                 passed[child] = await number
