@@ -4,17 +4,15 @@ import errno
 import os
 import re
 import shlex
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 import volgraph
+from tests.acceptance.conftest import Run
 from tests.interop.volfiles import volume
-from volgraph.command import main
-
-Run = Callable[..., tuple[int, str]]
 
 
 @pytest.fixture(autouse=True)
@@ -28,16 +26,6 @@ def _photos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         for folder in ("/trip", "/2019"):
             vol.mkdir(folder)
             vol.write_bytes(f"{folder}/1.jpg", b"photo")
-
-
-@pytest.fixture
-def run(capsys: pytest.CaptureFixture[str]) -> Run:
-    def status_and_words(*words: str) -> tuple[int, str]:
-        capsys.readouterr()
-        status = main(list(words))
-        return status, "".join(capsys.readouterr())
-
-    return status_and_words
 
 
 @contextmanager
@@ -93,7 +81,7 @@ def test_a_listing_warns_of_folders_that_were_moved_into_each_other(caplog: pyte
 
 
 def test_an_edit_that_keeps_size_and_time_is_not_taken_for_the_file_that_the_other_disk_has_removed() -> None:
-    """A heal calls it a conflict. So a lookup must, too, or nobody could decide it."""
+    """`--resolve` finds conflicts by lookups. So a lookup must see the same conflict as the heal."""
     with volgraph.open_sync("p.vol") as vol:
         vol.write_bytes("/trip/2.jpg", b"photo")
     with without("b") as vol:

@@ -3,18 +3,17 @@ and a photo with a single copy is told of."""
 
 import os
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 
 import fsspec
 import pytest
 
 import volgraph
+from tests.acceptance.conftest import Run
 from tests.interop.volfiles import volume
 from tests.volgraph.attaching.scene import program
 from volgraph.command import main
 
-Run = Callable[..., tuple[int, str]]
 DISKS = ("red", "blue", "black", "white", "names")
 
 
@@ -31,16 +30,6 @@ def _home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in DISKS:
         Path(name).mkdir()
     write_spec()
-
-
-@pytest.fixture
-def run(capsys: pytest.CaptureFixture[str]) -> Run:
-    def status_and_words(*words: str) -> tuple[int, str]:
-        capsys.readouterr()
-        status = main(list(words))
-        return status, "".join(capsys.readouterr())
-
-    return status_and_words
 
 
 def put(**files: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Tells when a volume can no longer be used, and when it can again; and which copies wait for a person."""
+"""Logs when a volume goes down or comes up again, and when a mirror keeps a copy out."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def tell_states(graph: Graph, spec: SpecWords, changed: Callable[[], objec
 
 
 def _tell_kept_out(afr: Afr, copy: str, spec: SpecWords) -> None:
-    """A copy that is up would wait for ever if nobody heard of it."""
+    """Only a person can let such a copy in, so the log names the command."""
     reason = afr.kept_out[copy]
     commands = list(commands_in(reason, [copy], spec))
     facts = {"mirror": afr.name, "copy": copy, "reason": reason, "command": commands[0].line if commands else ""}

@@ -6,7 +6,7 @@ A person asks for it where a child has an empty or wrong disk, or one that canno
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 import anyio.lowlevel
 
@@ -53,17 +53,7 @@ async def accept(afr: ReplicaSet, known: KnownChildren, name: str, join: bool = 
     if child is None:
         raise fail(errno.EINVAL, f"{afr.name} has no child '{name}'")
     others = _right_children(afr, known, child)
-    if twin := await same_brick(afr, child):
-        raise fail(
-            errno.EINVAL, f"{name} reaches the same disk as {twin}: correct its host, port or subvolume in the spec"
-        )
-    belongs_here = child in afr.copies.up or known.reasons.get(name) == REPLACED
-    if not belongs_here and not join and (disk := await foreign(afr, child, others)) is not None:
-        raise ForeignDisk(name, disk)
-    if not any(identity is not None and identity.at(child) != NO_ID for identity in known.identities.values()):
-        await require_known_to_all(afr, others, child)
-    elif child in known.kept_out:
-        await require_used_by_none(afr, child)
+    await _require_acceptable(afr, known, child, others, join)
     lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.name}:accept"
     async with held(afr, sorted(others), afr.copies.own_call(), lock, domain, wait=True):
         await _give_gfids(afr, others)
@@ -77,42 +67,79 @@ async def accept(afr: ReplicaSet, known: KnownChildren, name: str, join: bool = 
                 await known.filling.begin(child, others, all_owed=True)
             return
         await _give_up_what_was_there(known, name, others)
-        went_back = child in known.milestones.gone_back
-        older = None
-        if forgotten := was_forgotten(child, known.identities):
-            await leave_to_a_person(afr, child, others)
-        has_left = forgotten or known.reasons.get(name) == REPLACED
-        left = await farewells.on_roots(afr, others)
-        own_id, number = (known.identities[child] or Identity(NO_ID, ())).own, known.milestones.own_number(child)
-        replaced = {each for other in others for each in known.predecessors.get(other, ())}
-        if went_back or (has_left and not farewells.may_have_more(left, own_id, number, replaced)):
-            older = OlderDisk(afr, child, others, await last_use(afr, child))
-        await owe_everything(afr, child, others, drop_its_blame=not forgotten, older=older)
-        await known.filling.begin(child, others, all_owed=True)
-        identity, members = known.identities[min(others)], known.members(min(others))
-        assert identity is not None
-        if child not in members:
-            members.append(child)
-        ids, before = {copy: identity.at(copy) for copy in members}, identity.at(child)
-        if not went_back:  # else the id is right, and tells the next time, too, whose older state it is
-            ids[child] = known.new_id(child)
-        predecessors = packed([known.predecessors.get(other, ()) for other in sorted(others)], before, ids.values())
-        copies = packed_keys([afr.copies.keys.pending[copy] for copy in members])
-        milestones = dict(zip(members, milestone_keys(afr.name, len(members)), strict=True))
-        passed = {milestones[copy]: number for copy, number in known.milestones.present(child).items() if copy in ids}
-        leaving = {} if went_back else {own_id if forgotten else NO_ID: number, before: known.milestones.noted(child)}
-        for place in (*sorted(others), child):
-            values = {
-                **farewells.with_those_of(afr, left, leaving),
-                afr.copies.keys.identity: Identity(ids[place], tuple(ids.values())).packed,
-                afr.copies.keys.copies: copies,
-                afr.copies.keys.replaced: predecessors,
-                **(passed if place == child else {}),
-            }
-            await afr.children[place].setxattr(afr.copies.own_call(), ROOT_LOC, values)
-            await synced(afr.children[place])
+        await _take_in(afr, known, child, others)
     for place in (*sorted(others), child):
         known.ask(place)
+
+
+async def _require_acceptable(
+    afr: ReplicaSet, known: KnownChildren, child: int, others: frozenset[int], join: bool
+) -> None:
+    """EINVAL: the child has the disk of another one. ENOTEMPTY: the disk belongs to another mirror. EBUSY: another
+    program would go on without this disk."""
+    name = afr.children[child].name
+    if twin := await same_brick(afr, child):
+        raise fail(
+            errno.EINVAL, f"{name} reaches the same disk as {twin}: correct its host, port or subvolume in the spec"
+        )
+    belongs_here = child in afr.copies.up or known.reasons.get(name) == REPLACED
+    if not belongs_here and not join and (disk := await foreign(afr, child, others)) is not None:
+        raise ForeignDisk(name, disk)
+    if not any(identity is not None and identity.at(child) != NO_ID for identity in known.identities.values()):
+        await require_known_to_all(afr, others, child)
+    elif child in known.kept_out:
+        await require_used_by_none(afr, child)
+
+
+async def _take_in(afr: ReplicaSet, known: KnownChildren, child: int, others: frozenset[int]) -> None:
+    """The steps for a child that is kept out."""
+    went_back, older = child in known.milestones.gone_back, None
+    if forgotten := was_forgotten(child, known.identities):
+        await leave_to_a_person(afr, child, others)
+    has_left = forgotten or known.reasons.get(afr.children[child].name) == REPLACED
+    left = await farewells.on_roots(afr, others)
+    own_id, number = (known.identities[child] or Identity(NO_ID, ())).own, known.milestones.own_number(child)
+    replaced = {each for other in others for each in known.predecessors.get(other, ())}
+    if went_back or (has_left and not farewells.may_have_more(left, own_id, number, replaced)):
+        older = OlderDisk(afr, child, others, await last_use(afr, child))
+    await owe_everything(afr, child, others, drop_its_blame=not forgotten, older=older)
+    await known.filling.begin(child, others, all_owed=True)
+    await _write_lists(afr, known, child, others, went_back, left, {own_id: number} if forgotten else {})
+
+
+async def _write_lists(
+    afr: ReplicaSet,
+    known: KnownChildren,
+    child: int,
+    others: frozenset[int],
+    went_back: bool,
+    left: farewells.Farewells,
+    former: Mapping[bytes, int],
+) -> None:
+    """Enter the child on every root, its own last. `left`: the farewells that stand there. `former`: the id and the
+    milestone that the child had when it was forgotten."""
+    identity, members = known.identities[min(others)], known.members(min(others))
+    assert identity is not None
+    if child not in members:
+        members.append(child)
+    ids, before = {copy: identity.at(copy) for copy in members}, identity.at(child)
+    if not went_back:  # else the id is right, and tells the next time, too, whose older state it is
+        ids[child] = known.new_id(child)
+    predecessors = packed([known.predecessors.get(other, ()) for other in sorted(others)], before, ids.values())
+    copies = packed_keys([afr.copies.keys.pending[copy] for copy in members])
+    milestones = dict(zip(members, milestone_keys(afr.name, len(members)), strict=True))
+    passed = {milestones[copy]: number for copy, number in known.milestones.present(child).items() if copy in ids}
+    leaving = {} if went_back else {**former, before: known.milestones.noted(child)}
+    for place in (*sorted(others), child):
+        values = {
+            **farewells.with_those_of(afr, left, leaving),
+            afr.copies.keys.identity: Identity(ids[place], tuple(ids.values())).packed,
+            afr.copies.keys.copies: copies,
+            afr.copies.keys.replaced: predecessors,
+            **(passed if place == child else {}),
+        }
+        await afr.children[place].setxattr(afr.copies.own_call(), ROOT_LOC, values)
+        await synced(afr.children[place])
 
 
 async def _give_up_what_was_there(known: KnownChildren, name: str, others: Collection[int]) -> None:

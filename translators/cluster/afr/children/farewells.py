@@ -41,9 +41,10 @@ def last_seen(farewells: Farewells, disk: bytes) -> int | None:
 
 
 def may_have_more(farewells: Farewells, disk: bytes, number: int, predecessors: Collection[bytes]) -> bool:
-    """For a disk that turns up with this milestone: may it have changes that the volume never had? Also if the others
-    have never heard of it, as their backup is from before its time. Without any farewell an older version has let it
-    go, and nothing tells."""
+    """May a disk that turns up with this milestone have changes that the volume never had?
+
+    Yes if its milestone is later than its farewell, or if the others do not know the disk at all. An older version
+    wrote no farewells: on roots without any, the answer is no."""
     last = last_seen(farewells, disk)
     return number > last if last is not None else bool(farewells) and disk not in predecessors
 

@@ -428,8 +428,8 @@ class KnownChildren:
             if not serving:  # else the others keep it out
                 older |= dict.fromkeys(self._of_another_mirror(identities), ANOTHER_MIRROR)
             self._admission = admit(names, identities, serving, new_ids, gone_back, unfilled, older)
-            for child in self._admission.admitted:
-                self._ids_used.update(getattr(identities[child], "everyone", ()))
+            for identity in filter(None, map(identities.get, self._admission.admitted)):
+                self._ids_used.update(identity.everyone)
         admission = self._admission
         if admission.write is None or afr.copies.up - admission.admitted:
             self._take_part(admission.admitted, better)

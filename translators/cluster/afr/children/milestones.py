@@ -195,8 +195,8 @@ class Milestones:
     # --- passing one -------------------------------------------------------------------------------------------------
 
     def changed(self) -> None:
-        """Something was changed: pass a milestone soon. The caller does not wait for it. After a quiet time it comes at
-        once: a backup from any day of that time would pass for the disk of today until then."""
+        """Something was changed: pass a milestone soon. The caller does not wait for it. After a quiet time there is
+        no pause: until the milestone, a backup from any day of that time would pass for the disk of today."""
         if self._due or not self.known.checking:
             return
         now = self._afr.seams.clock.monotonic()

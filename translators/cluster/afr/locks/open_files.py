@@ -3,7 +3,7 @@
 An fd may not be open on a child that was away, or that refused to open it. It is opened there at its next use after a
 child has come or gone. Until then the child acts on the gfid, and also while it lacks the file.
 
-If a child goes after it has opened the fd, it opens it again by itself, together with its connection. That fails if it
+A child that goes and comes back opens its fds again by itself, together with its connection. That fails if it
 comes back with an empty disk. So at the next use the child is asked whether the fd is good there. If not, the fd is
 closed and opened anew. It counts as open only when its locks are taken there once more (see `application_locks`).
 """
