@@ -56,7 +56,7 @@ def gluster_mounted(folder: Path) -> Iterator[Path]:
     folder.mkdir()
     with Gluster(folder) as gluster:
         bricks = [gluster.brick(name) for name in "ab"]
-        yield gluster.mount("mnt", replicate_volfile([brick.remote for brick in bricks])).path
+        yield gluster.mount("mnt", replicate_volfile([brick.remote for brick in bricks]), "contents").path
 
 
 @contextmanager
@@ -64,7 +64,7 @@ def gluster_alone_mounted(folder: Path) -> Iterator[Path]:
     """Without brick processes."""
     folder.mkdir()
     with Gluster(folder) as gluster:
-        yield gluster.mount("mnt", without_servers([folder / name for name in "ab"])).path
+        yield gluster.mount("mnt", without_servers([folder / name for name in "ab"]), "contents").path
 
 
 @contextmanager

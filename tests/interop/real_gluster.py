@@ -24,6 +24,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import TracebackType
+from typing import Literal
 
 import attrs
 
@@ -202,20 +203,29 @@ class Brick(Daemon):
         return False
 
 
+Kept = Literal["nothing", "contents", "all"]
+CACHE_OPTIONS: dict[Kept, tuple[str, ...]] = {
+    "nothing": ("--attribute-timeout=0", "--entry-timeout=0", "--fopen-keep-cache=off"),
+    "contents": ("--attribute-timeout=0", "--entry-timeout=0"),
+    "all": (),
+}
+"""A mount that finds a new time drops the file's contents in the background, also if another mount made the change. On
+a busy machine the read that found the time may still get the old bytes. So a test that lets the kernel keep contents
+must wait for the new ones."""
+
+
 @attrs.define(eq=False)
 class Mount(Daemon):
-    """A FUSE mount of a client volfile. Unless it `caches`, the kernel keeps no attributes or names, but asks the
-    bricks."""
+    """A FUSE mount of a client volfile."""
 
     path: Path
     spec: str
-    caches: bool = attrs.field(default=False, kw_only=True)
+    kernel_keeps: Kept = attrs.field(default="nothing", kw_only=True)
 
     def start(self) -> None:
         self.path.mkdir(exist_ok=True)
         self.volfile.write_text(self.spec)
-        asking = () if self.caches else ("--attribute-timeout=0", "--entry-timeout=0")
-        self.run("glusterfs", "--process-name", "fuse", *asking, self.path)
+        self.run("glusterfs", "--process-name", "fuse", *CACHE_OPTIONS[self.kernel_keeps], self.path)
         wait_until(self.answers, f"{self.path} is mounted and answers")
 
     def answers(self) -> bool:
@@ -293,10 +303,10 @@ class Gluster:
         brick.start()
         return brick
 
-    def mount(self, name: str, spec: str, caches: bool = False) -> Mount:
+    def mount(self, name: str, spec: str, kernel_keeps: Kept = "nothing") -> Mount:
         """A mounted client volfile, its top volume the last one."""
         require_fuse()
-        mount = Mount(name, self.folder, self.folder / name, spec, caches=caches)
+        mount = Mount(name, self.folder, self.folder / name, spec, kernel_keeps=kernel_keeps)
         self._own(mount)
         mount.start()
         return mount

@@ -15,7 +15,7 @@ import pytest
 import volgraph
 from tests.acceptance.brick_contents import contents, differences, marks, without_links
 from tests.interop.glusterd import Cluster, Volume, running_cluster
-from tests.interop.real_gluster import Gluster, Mount, wait_until
+from tests.interop.real_gluster import Gluster, Kept, Mount, wait_until
 from tests.interop.trees import fill_a_little, in_child, seen
 from tests.interop.volfiles import replicate_volfile
 from volgraph.command import main
@@ -38,9 +38,9 @@ def photos(cluster: Cluster) -> Volume:
 
 
 @contextmanager
-def mounted(volume: Volume) -> Iterator[Mount]:
+def mounted(volume: Volume, kernel_keeps: Kept = "nothing") -> Iterator[Mount]:
     with Gluster(volume.cluster.folder) as gluster:
-        yield gluster.mount(f"mount-{volume.name}-{time.monotonic_ns()}", volume.volfile)
+        yield gluster.mount(f"mount-{volume.name}-{time.monotonic_ns()}", volume.volfile, kernel_keeps)
 
 
 def test_each_reads_all_that_the_other_has_written(photos: Volume, tmp_path: Path) -> None:
@@ -72,7 +72,7 @@ def _write(vol: volgraph.VolumeSync, path: str, data: bytes) -> None:
 
 def test_a_mount_notices_what_is_overwritten(photos: Volume) -> None:
     """It caches small files, and goes by their times. A change that moved none stayed invisible to it."""
-    with mounted(photos) as mount, volgraph.open_sync(photos.url) as vol:
+    with mounted(photos, "contents") as mount, volgraph.open_sync(photos.url) as vol:
         for name, overwrite in OVERWRITES.items():
             file = mount.path / name
             file.write_bytes(b"old.")

@@ -11,14 +11,12 @@ import pytest
 
 import volgraph
 from tests.interop.glusterd import Volume, running_cluster
-from tests.interop.real_gluster import Gluster, Mount, wait_until
+from tests.interop.real_gluster import Gluster, Kept, Mount, wait_until
 
 pytestmark = pytest.mark.interop
 
 MIB = 1 << 20
 BLOCK = 4 * MIB
-CACHE_SECONDS = 1.1
-"""A mount shows old attributes for a second."""
 
 
 @pytest.fixture(scope="module")
@@ -31,9 +29,9 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Volume]:
 
 
 @contextmanager
-def mounted(volume: Volume) -> Iterator[Mount]:
+def mounted(volume: Volume, kernel_keeps: Kept = "nothing") -> Iterator[Mount]:
     with Gluster(volume.cluster.folder) as gluster:
-        yield gluster.mount(f"mount-{time.monotonic_ns()}", volume.volfile)
+        yield gluster.mount(f"mount-{time.monotonic_ns()}", volume.volfile, kernel_keeps)
 
 
 def blocks(volume: Volume) -> set[str]:
@@ -75,25 +73,26 @@ def test_each_reads_the_blocks_that_the_other_has_written(images: Volume) -> Non
 
 
 def test_each_sees_what_the_other_cuts_and_overwrites(images: Volume) -> None:
+    """The kernel keeps the contents until the file has a new time, whichever block was changed."""
     data = os.urandom(13 * MIB)
-    with mounted(images) as mount, volgraph.open_sync(images.url) as vol:
+    with mounted(images, "contents") as mount, volgraph.open_sync(images.url) as vol:
         file = mount.path / "changed"
         vol.write_bytes("/changed", data)
         assert file.read_bytes() == data
         vol.truncate("/changed", 9 * MIB)
-        time.sleep(CACHE_SECONDS)
-        assert file.read_bytes() == data[: 9 * MIB]
-        with vol.open("/changed", "r+") as ours:
-            ours.pwrite(b"ours", BLOCK - 2)
-        time.sleep(CACHE_SECONDS)
-        assert file.read_bytes()[BLOCK - 2 : BLOCK + 2] == b"ours"
+        expected = bytearray(data[: 9 * MIB])
+        wait_until(lambda: file.read_bytes() == expected, "the mount shows the shorter file", 5)
+        for offset in (BLOCK - 2, BLOCK + 100):
+            with vol.open("/changed", "r+") as ours:
+                ours.pwrite(b"ours", offset)
+            expected[offset : offset + 4] = b"ours"
+            wait_until(lambda: file.read_bytes() == expected, f"the mount shows the write at {offset}", 5)
 
         with open(file, "r+b") as theirs:
             theirs.seek(2 * BLOCK - 3)
             theirs.write(b"theirs")
             theirs.truncate(20 * MIB)
-        expected = bytearray(data[: 9 * MIB]) + bytes(11 * MIB)
-        expected[BLOCK - 2 : BLOCK + 2] = b"ours"
+        expected += bytes(11 * MIB)
         expected[2 * BLOCK - 3 : 2 * BLOCK + 3] = b"theirs"
         assert vol.read_bytes("/changed") == expected
         os.truncate(file, 5)
