@@ -175,6 +175,57 @@ async def test_an_old_copy_that_is_written_alone_does_not_catch_up() -> None:
         assert bench.images_equal()
 
 
+@pytest.mark.parametrize("milestones", [1, 2, 3, 5])
+@pytest.mark.parametrize("first_back", ["with both", "with the third"])
+async def test_an_old_copy_does_not_catch_up_beside_a_third_that_was_away(milestones: int, first_back: str) -> None:
+    stores = await used(3)
+    backup = deepcopy(stores[0])
+    for data in (b"yesterday", b"today"):
+        await written(stores, data, off=[2])
+    stores[0] = backup
+    for number in range(milestones):
+        async with mirror(stores, off=[1]) as bench:
+            await bench.write("other", b"%d" % number)
+    if first_back == "with the third":
+        async with mirror(stores, off=[0]) as bench:
+            await afr_of(bench).heal()
+    async with mirror(stores) as bench:
+        assert afr_of(bench).known.reasons == {"b0": WHY}
+        await afr_of(bench).heal()
+        await afr_of(bench).accept("b0")
+        assert (await afr_of(bench).heal(full=True)).clean
+    async with mirror(stores) as bench:
+        assert not afr_of(bench).known.reasons
+        assert [await bench.read(path) for path in ("d/f", "other")] == [b"today", b"%d" % (milestones - 1)]
+        assert bench.images_equal()
+
+
+async def test_copies_that_are_away_by_turns_are_no_older_states() -> None:
+    for turns in itertools.product([(), (0,), (1,), (2,)], repeat=3):
+        stores = await used(3)
+        for off in turns:
+            async with mirror(stores, off) as bench:
+                assert not afr_of(bench).known.reasons, turns
+                await afr_of(bench).heal()
+                await bench.write("d/f", b"new")
+        async with mirror(stores) as bench:
+            assert not afr_of(bench).known.reasons, turns
+
+
+async def test_the_others_are_no_older_states_beside_a_copy_that_was_accepted_just_now() -> None:
+    """They have passed their last milestones without it."""
+    stores = await used(3)
+    backup = deepcopy(stores[0])
+    await written(stores, b"yesterday")
+    stores[0] = backup
+    await written(stores, b"today")
+    async with mirror(stores) as bench:
+        await afr_of(bench).accept("b0")
+        killed = deepcopy(stores)
+    async with mirror(killed) as bench:
+        assert not afr_of(bench).known.milestones.gone_back
+
+
 @pytest.mark.parametrize("way_out", ["accept", "forget", "replace"])
 async def test_a_restored_copy_that_was_found_out_is_not_used_alone(way_out: str) -> None:
     stores = await used(2)

@@ -49,6 +49,7 @@ locks: how a lock is taken on all children
 children: which children take part
     identities, known_children    keep out wrong and empty disks
     milestones, older_disks    keep out older states: backups, snapshots; say which names only they have
+    passed_without       finds an older state that has caught up while a copy was away
     accepting, advice    accept a child that a person wants to be filled
     new_copies           a copy that is new in the spec, and programs that do not know it yet
     filling              copies that are not complete yet, and so do not serve alone

@@ -109,6 +109,7 @@ class Assembly(ReplicaSet):
             own_dirty=f"{own}.volgraph-names.dirty",
             identity=f"{own}.volgraph-id",
             milestones=milestone_keys(self.name, len(self.children)),
+            passed_without=f"{own}.without.volgraph-id",
             copies=f"{own}.copies.volgraph-id",
             compared=f"{own}.compared.volgraph-id",
             history=f"{own}.history.volgraph-id",

@@ -123,6 +123,8 @@ class Keys:
     """On each root: the ids of the children (see `identities`)."""
     milestones: tuple[str, ...] = ()
     """On each root: how far each copy has come (see `milestones`), by its place in the list of `copies`."""
+    passed_without: str = ""
+    """On each root: the milestones that it has passed while other copies were away (see `passed_without`)."""
     copies: str = ""
     """On each root: the keys in `pending` of all copies (see `left_out`)."""
     compared: str = ""
@@ -171,9 +173,8 @@ class Keys:
     def _all_names(self) -> frozenset[str]:
         of_changes = (self.dirty, self.own_dirty, self.incomplete, *self.pending, *self.moved)
         notes = (self.compared, self.history, self.versions, self.used, self.wanted, self.farewells)
-        return frozenset(
-            (*of_changes, self.identity, self.copies, self.replaced, self.filling, *notes, *self.milestones)
-        )
+        milestones = (*self.milestones, self.passed_without)
+        return frozenset((*of_changes, self.identity, self.copies, self.replaced, self.filling, *notes, *milestones))
 
     @_begun.default
     def _said_before(self) -> Sequence[dict[str, bytes]]:

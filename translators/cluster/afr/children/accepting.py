@@ -21,7 +21,7 @@ from ..reads.inspecting import ABSENT
 from ..reads.listing import entries_of, inside
 from ..replica_set import ReplicaSet
 from ..verdict import contents_of, naming_full_copy
-from . import farewells
+from . import farewells, passed_without
 from .advice import has_files
 from .doing_without import require_used_by_none
 from .foreign import ForeignDisk, foreign
@@ -128,7 +128,9 @@ async def _write_lists(
     predecessors = packed([known.predecessors.get(other, ()) for other in sorted(others)], before, ids.values())
     copies = packed_keys([afr.copies.keys.pending[copy] for copy in members])
     milestones = dict(zip(members, milestone_keys(afr.name, len(members)), strict=True))
-    passed = {milestones[copy]: number for copy, number in known.milestones.present(child).items() if copy in ids}
+    numbers = known.milestones.present(child, keeps_id=ids[child] == before)
+    passed = {milestones[copy]: number for copy, number in numbers.items() if copy in ids}
+    passed[afr.copies.keys.passed_without] = passed_without.NONE
     leaving = {} if went_back else {**former, before: known.milestones.noted(child)}
     for place in (*sorted(others), child):
         values = {

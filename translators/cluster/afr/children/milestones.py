@@ -12,7 +12,8 @@ The key is `trusted.afr.<name of the afr>.<place of the child>.volgraph-mileston
 copies (see `left_out`). When a copy is forgotten, those behind it move up by one place, and so do their milestones.
 
 So a child that says 41 where another child has noted 57 has gone back in time. The number of a child stays as it is
-while all others are away: none could note it, and a restored disk would catch up.
+while all others are away: none could note it, and a restored disk would catch up. One that catches up beside a third
+copy is found out all the same (see `passed_without`).
 
 A milestone is passed after the changes that it stands for. If it came first, a backup made in between would have the
 number without the changes, and would not be found out.
@@ -37,7 +38,7 @@ from volgraph.translators.cluster.synced_root import INTERNAL_PID, synced
 
 from ..on_record import keeps_record
 from ..replica_set import ReplicaSet
-from . import farewells, predecessors
+from . import farewells, passed_without, predecessors
 from .identities import NO_ID, Identity
 from .older_disks import time_of_use
 
@@ -68,6 +69,13 @@ class Word:
     """When it answered (`Milestones.moment`)."""
     predecessors: tuple[bytes, ...]
     farewells: farewells.Farewells
+    passed_without: passed_without.Runs
+
+    def has_lost(self, child: int, witness: Word) -> bool:
+        """Has the witness noted a milestone of this child that the child has not passed, or not beside the witness?"""
+        noted = witness.milestones[child]
+        is_too_high = noted > self.milestones[child]
+        return is_too_high or passed_without.was_away(self.passed_without, witness.identity.own, noted)
 
     def went_on_without(self, disk: bytes) -> bool:
         """Does this child know that the disk with this id was replaced or forgotten?"""
@@ -117,7 +125,12 @@ class Milestones:
     def asked(self) -> dict[str, int]:
         """The keys that the xdata of a lookup of the root must hold, to get the milestones."""
         keys = self._afr.copies.keys
-        return dict.fromkeys(keys.milestones, NUMBER.size) | {keys.farewells: farewells.BYTES_MAX}
+        return dict.fromkeys(keys.milestones, NUMBER.size) | {keys.farewells: farewells.BYTES_MAX} | self._runs_asked
+
+    @property
+    def _runs_asked(self) -> dict[str, int]:
+        keys = self._afr.copies.keys
+        return {keys.passed_without: passed_without.BYTES_EACH * len(keys.milestones)}
 
     @property
     def notes(self) -> dict[int, tuple[int, ...]]:
@@ -143,7 +156,8 @@ class Milestones:
         milestones = tuple(_number(xdata.get(key)) for key in self.known.milestones_on(child))
         keys = self._afr.copies.keys
         gone = predecessors.read(xdata.get(keys.replaced)), farewells.read(xdata.get(keys.farewells))
-        self._answers[child] = Word(identity, milestones, self.moment, *gone)
+        runs = passed_without.read(xdata.get(keys.passed_without))
+        self._answers[child] = Word(identity, milestones, self.moment, *gone, runs)
         again = {other for other in self._answers if self._knows_better(child, other)} - self.gone_back
         noted = [word.moment for witness, word in self._answers.items() if self._knows_better(witness, child)]
         if not noted:
@@ -155,11 +169,11 @@ class Milestones:
         return again
 
     def _knows_better(self, witness: int, child: int) -> bool:
-        """True if the witness has noted a higher number than the child has. A copy of another volume is no witness, nor
-        is one that the child has gone on without. But the child need not know the witness: its backup may be from the
-        time of the witness's predecessor."""
+        """True if the witness has noted a milestone that the child has lost. A copy of another volume is no witness,
+        nor is one that the child has gone on without. But the child need not know the witness: its backup may be from
+        the time of the witness's predecessor."""
         one, other = self._answers[witness], self._answers[child]
-        if one.milestones[child] <= other.milestones[child] or one.identity.at(child) != other.identity.own:
+        if not other.has_lost(child, one) or one.identity.at(child) != other.identity.own:
             return False
         if not one.identity.fits(witness) or not other.identity.fits(child):
             return False
@@ -167,7 +181,7 @@ class Milestones:
         return listed == one.identity.own or (listed != NO_ID and not other.went_on_without(one.identity.own))
 
     def witnesses(self, child: int) -> list[int]:
-        """The copies that have noted a higher number than this one has, also if they are away now."""
+        """The copies that have noted a milestone that this one has lost, also if they are away now."""
         return [each for each in sorted(self._answers) if child in self._answers and self._knows_better(each, child)]
 
     def is_given_up(self, child: int, others: Collection[int]) -> bool:
@@ -184,11 +198,17 @@ class Milestones:
         """The highest number that other copies have noted of this one."""
         return max((word.milestones[child] for each, word in self._answers.items() if each != child), default=0)
 
-    def present(self, child: int) -> dict[int, bytes]:
+    def present(self, child: int, keeps_id: bool) -> dict[int, bytes]:
         """By copy, the values for the root of a child that is being accepted. Its own number must not be lower than any
         that was noted of it. The numbers of the others are those on their own roots: the child may hold higher
-        notes about them, from before it was taken out."""
+        notes about them, from before it was taken out.
+
+        A child that `keeps_id` gets no higher notes than it has. The others have passed their last milestones without
+        it, and with a note of these they would count as restored."""
         numbers = {other: word.milestones[other] for other, word in self._answers.items()}
+        if keeps_id:
+            notes = self.notes.get(child)
+            numbers = {other: min(number, notes[other] if notes else 0) for other, number in numbers.items()}
         numbers[child] = max(word.milestones[child] for word in self._answers.values())
         return {other: NUMBER.pack(number) for other, number in numbers.items()}
 
@@ -241,10 +261,11 @@ class Milestones:
         afr, passed = self._afr, dict[int, int]()
         await self.known.read_lists()
         await self.known.tell_copies()
-        children = [child for child in sorted(afr.copies.up) if await self._takes_milestones(child)]
+        up = sorted(afr.copies.up)
+        children = [child for child in up if await self._takes_milestones(child)]
         is_alone = len(afr.copies.up) == 1 and len(self.known.members(min(afr.copies.up))) > 1
         step = NUMBER.pack(0) if is_alone else ONE_MORE
-        for child, number in [(child, afr.tasks.start(self._next(child, step))) for child in children]:
+        for child, number in [(child, afr.tasks.start(self._next(child, step, up))) for child in children]:
             with suppress(OSError):  # the number may not be on its disk: the others must not note it
                 passed[child] = await number
         for noted in [afr.tasks.start(self._note(child, passed)) for child in children]:
@@ -257,18 +278,29 @@ class Milestones:
             self._with_milestones[child] = await keeps_record(self._afr.children[child], Call(pid=INTERNAL_PID))
         return self._with_milestones[child]
 
-    async def _next(self, child: int, step: bytes) -> int:
-        """Raise a child's own number. Returns the number once it is on the disk. ESTALE: its disk was restored below
-        this program, and must not catch up."""
+    async def _next(self, child: int, step: bytes, up: Collection[int]) -> int:
+        """Raise a child's own number. Returns the number once it is on the disk. No copy notes it but those that are
+        `up`. ESTALE: its disk was restored below this program, and must not catch up."""
         node, key, call = self._afr.children[child], self.known.milestones_on(child)[child], Call(pid=INTERNAL_PID)
-        before = self.own_number(child)
-        if _number(((await node.lookup(call.with_xdata({key: NUMBER.size}), ROOT_LOC)).xdata or {}).get(key)) < before:
+        keys, before, away = self._afr.copies.keys, self.own_number(child), self._ids_away(child, up)
+        root = (await node.lookup(call.with_xdata({key: NUMBER.size, **self._runs_asked}), ROOT_LOC)).xdata or {}
+        if _number(root.get(key)) < before:
             raise fail(errno.ESTALE)
         reply = await node.xattrop(call, ROOT_LOC, XattropKind.ADD_ARRAY64, {key: step})
+        number = _number(reply.values.get(key))
         if child not in self._afr.copies.unfilled:
-            await node.setxattr(call, ROOT_LOC, {self._afr.copies.keys.used: await time_of_use(self._afr, child)})
+            await node.setxattr(call, ROOT_LOC, {keys.used: await time_of_use(self._afr, child)})
         await synced(node)
-        return _number(reply.values.get(key))
+        if away and step == ONE_MORE:  # only now: a loss of power must not leave the run without its last number
+            runs = passed_without.with_one_more(passed_without.read(root.get(keys.passed_without)), away, number)
+            with suppress(OSError):
+                await node.setxattr(call, ROOT_LOC, {keys.passed_without: runs})
+        return number
+
+    def _ids_away(self, child: int, up: Collection[int]) -> list[bytes]:
+        """Those on the child's list that belong to no copy that is up."""
+        word = self._answers.get(child)
+        return [word.identity.at(copy) for copy in self.known.members(child) if copy not in up] if word else []
 
     async def _note(self, witness: int, passed: Mapping[int, int]) -> None:
         """Note on a child's root which milestones the others have passed. If a higher number stood there, another
