@@ -123,6 +123,30 @@ PLANS: dict[str, Plan] = {
         [Fault(47.264, Go.KILL, "d", keep="torn"), Fault(75.165, Go.KILL, "c", keep="prefix")],
         1199,
     ),
+    "a copy loses its power after a heal, and the healed file is replaced while it is away": (
+        afr(
+            "top",
+            afr("left", brick("a"), brick("b"), strict=True),
+            afr("right", brick("c"), brick("d"), strict=True),
+            strict=True,
+        ),
+        [
+            [Step(16.851, Do.WRITE, b"z", 2)],
+            [
+                Step(5.577, Do.CREATE, b"y"),
+                Step(4.356, Do.CREATE, b"z"),
+                Step(5.178, Do.WRITE, b"y", 1),
+                Step(21.392, Do.RENAME, b"y", target=b"z"),
+            ],
+        ],
+        [
+            Fault(9.844, Go.FULL, "d"),
+            Fault(21.467, Go.ROOM, "d"),
+            Fault(26.241, Go.CLIENT_KILL, "a", client=1, seconds=9.463),
+            Fault(52.061, Go.KILL, "d", keep="synced"),
+        ],
+        306,
+    ),
 }
 
 

@@ -287,9 +287,9 @@ class Rewriting:
         self.healing.rests()
         if long:  # this sync may take long. It leaves little to the next one
             await self._let_changes_in(self._sync)
-        await self._sync()
         for child in sorted(self.sinks):
             await self._restore_attributes(child)
+        await self._sync()  # last: a copy that lost its power and kept the time of the heal would look edited by hand
 
     async def _say_incomplete(self) -> None:
         """Each copy says itself that it is not complete, as long as it is written. A loss of power may not keep some of
