@@ -351,7 +351,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
     async def _pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **kwargs: Any) -> None:
         data = octets(value)
         if not await self._made_whole(path, data):
-            async with self._copying_to(path, mode) as file:
+            async with self._copying_to(path, len(data), mode) as file:
                 await file.write(data)
 
     async def _made_whole(self, path: str, data: memoryview) -> bool:
@@ -379,8 +379,9 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         if data and await self._made_whole(path2, memoryview(data)):
             return
         async with self._vol.open(self._strip_protocol(path1)) as source:
-            await self._refuse_itself(source, path2)
-            async with self._copying_to(path2) as target:
+            found = await source.stat()
+            await self._refuse_itself(self._strip_protocol(path1), found, path2)
+            async with self._copying_to(path2, found.st_size) as target:
                 while data := await source.read(IO_BYTES_MAX):
                     await target.write(data)
 
@@ -397,11 +398,11 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
             return None
         return await self._vol.read_bytes(path) if S_ISREG(found.st_mode) and found.st_size <= WHOLE_MAX else b""
 
-    async def _refuse_itself(self, source: File, path: str) -> None:
-        """EINVAL if the path is another name of an open file: a copy there would empty the file before it is read."""
+    async def _refuse_itself(self, source: str, found: os.stat_result, path: str) -> None:
+        """EINVAL if the path is another name of the source: a copy there would empty the file before it is read."""
         with suppress(FileNotFoundError):
-            if os.path.samestat(await source.stat(), await self._vol.stat(self._strip_protocol(path))):
-                raise OSError(errno.EINVAL, ONTO_ITSELF, source.name, None, path)
+            if os.path.samestat(found, await self._vol.stat(self._strip_protocol(path))):
+                raise OSError(errno.EINVAL, ONTO_ITSELF, source, None, path)
 
     @on_its_loop
     async def _put_file(
@@ -422,7 +423,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
                 callback.relative_update(len(data))
                 return
             source.seek(0)
-            async with self._copying_to(rpath, mode) as target:
+            async with self._copying_to(rpath, size, mode) as target:
                 while data := source.read(IO_BYTES_MAX):
                     await target.write(data)
                     callback.relative_update(len(data))
@@ -441,35 +442,36 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
             await refuse_brick(LocalTree(), os.fsdecode(lpath), VolumeTree(self._vol))
         if data:
             callback.set_size(len(data))
-            with nullcontext(lpath) if isfilelike(lpath) else copying_to(lpath) as target:
+            with nullcontext(lpath) if isfilelike(lpath) else copying_to(lpath, len(data)) as target:
                 target.write(data)
             callback.relative_update(len(data))
             return
         async with self._vol.open(self._strip_protocol(rpath)) as source:
-            callback.set_size((await source.stat()).st_size)
-            with nullcontext(lpath) if isfilelike(lpath) else copying_to(lpath) as target:
+            size = (await source.stat()).st_size
+            callback.set_size(size)
+            with nullcontext(lpath) if isfilelike(lpath) else copying_to(lpath, size) as target:
                 while data := await source.read(IO_BYTES_MAX):
                     target.write(data)
                     callback.relative_update(len(data))
 
     @asynccontextmanager
-    async def _copying_to(self, path: str, mode: str = "overwrite") -> AsyncIterator[File]:
+    async def _copying_to(self, path: str, size: int, mode: str = "overwrite") -> AsyncIterator[File]:
         """A file that is written whole: now, or at the end of the transaction."""
         if mode not in ("create", "overwrite"):
             raise ValueError(f"invalid mode: {mode!r}; write 'create' or 'overwrite'")
         if (transaction := transaction_of(self)) is None:
-            async with self._copying_now(path, mode) as file:
+            async with self._copying_now(path, size, mode) as file:
                 yield file
             return
         held = Held(self._shared, self.volume, self._strip_protocol(path), "xb" if mode == "create" else "wb")
         with transaction.making(held):
             await held.check()
-            async with self._copying_now(held.temp, "create") as file:
+            async with self._copying_now(held.temp, size, "create") as file:
                 yield file
             held.is_whole = True
 
     @asynccontextmanager
-    async def _copying_now(self, path: str, mode: str) -> AsyncIterator[File]:
+    async def _copying_now(self, path: str, size: int, mode: str) -> AsyncIterator[File]:
         """As `copying_to`, for a file of the volume."""
         path = self._strip_protocol(path)
         try:
@@ -477,13 +479,16 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         except FileExistsError:
             if mode == "create":
                 raise
+            await VolumeTree(self._vol).require_room(path, True, size)
             file, is_new = await self._opened_file(path, "wb"), False
         try:
             async with file:
                 yield file
-        except BaseException:
+        except BaseException as error:
             if is_new:
                 await remove_if_same(self._vol, file, path)
+            else:
+                error.add_note(f"{path} is left incomplete")
             raise
 
     def open(

@@ -13,6 +13,7 @@ from functools import cache
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
+from .copying.local_tree import require_room
 from .file_sync import BUFFER_BYTES, Writer, buffered, layers_above
 from .files import IO_BYTES_MAX, File
 from .fsspec_volumes import SharedVolume
@@ -228,19 +229,22 @@ class StreamedFile:
 
 
 @contextmanager
-def copying_to(path: str) -> Iterator[BinaryIO]:
+def copying_to(path: str, size: int) -> Iterator[BinaryIO]:
     """A local file that a copy makes, with the folders above it, or empties. If the copy breaks off, a new file is
-    removed: half a file looks whole under its name."""
+    removed: half a file looks whole under its name. ENOSPC, and an old file stays as it is: `size` bytes cannot fit."""
     os.makedirs(os.path.dirname(os.path.abspath(path)), exist_ok=True)
     try:
         file, is_new = open(path, "xb"), True  # noqa: SIM115 (closed below)
     except FileExistsError:
+        require_room(path, True, size)
         file, is_new = open(path, "wb"), False  # noqa: SIM115
     made = os.fstat(file.fileno())
     try:
         with file:
             yield file
-    except BaseException:
+    except BaseException as error:
+        if not is_new:
+            error.add_note(f"{path} is left incomplete")
         with suppress(OSError):
             if is_new and os.path.samestat(made, os.lstat(path)):  # not replaced meanwhile
                 os.unlink(path)

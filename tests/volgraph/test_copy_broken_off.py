@@ -6,14 +6,17 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import anyio
 import pytest
+from fsspec import Callback
 
 import volgraph
 from volgraph import Volume
 from volgraph.command import main
+from volgraph.fsspec import VolumeFileSystem
 from volgraph.translators import Afr, DelayGen, Memory
 
 pytestmark = pytest.mark.anyio
@@ -97,6 +100,39 @@ async def test_nor_is_a_local_file(small: Volume, tmp_path: Path, monkeypatch: p
 
     assert (await breaks_off(lambda: small.copy_out("/f", tmp_path / "old"))).errno == errno.ENOSPC
     assert (tmp_path / "old").read_bytes() == b"old"
+
+
+@pytest.mark.parametrize("how", ["put", "pipe", "cp", "get"])
+def test_nor_does_fsspec_empty_one(how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    long, old = tmp_path / "long", tmp_path / "old"
+    long.write_bytes(b"n" * (3 * MEBI // 2))
+    old.write_bytes(b"old")
+    with closing(VolumeFileSystem(spec=FULL, skip_instance_cache=True)) as fs:
+        fs.pipe({"/long": long.read_bytes(), "/old": b"old"})
+        monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 100, 1, 1, 0, 0, 0, 0, 255)))
+        source, target = {
+            "put": (str(long), "/old"),
+            "pipe": ("/old", long.read_bytes()),
+            "cp": ("/long", "/old"),
+            "get": ("/long", str(old)),
+        }[how]
+        with pytest.raises(OSError, match="the file that is there is unchanged"):
+            getattr(fs, how)(source, target)
+        assert fs.cat("/old") == old.read_bytes() == b"old"
+
+
+@pytest.mark.parametrize("how", ["put_file", "get_file"])
+def test_fsspec_says_that_an_old_file_is_left_incomplete(how: str, tmp_path: Path) -> None:
+    class Failing(Callback):
+        def relative_update(self, inc: int = 1) -> None:
+            raise OSError(errno.EIO, "broken off")
+
+    (tmp_path / "f").write_bytes(b"n" * MEBI)
+    with closing(VolumeFileSystem(spec=FULL, skip_instance_cache=True)) as fs:
+        fs.pipe("/f", b"n" * MEBI)
+        source, target = (str(tmp_path / "f"), "/f")[:: 1 if how == "put_file" else -1]
+        with pytest.raises(OSError, match=f"broken off\n{target} is left incomplete"):
+            getattr(fs, how)(source, target, callback=Failing())
 
 
 async def test_the_disk_of_a_mirror_that_is_full_is_told_by_its_name(tmp_path: Path, anyio_backend: str) -> None:

@@ -1079,7 +1079,7 @@ def test_a_file_that_took_the_place_of_a_half_one_stays(fs: VolumeFileSystem, tm
         fs.get_file("/f", str(tmp_path / "got"), callback=Replacing())
 
     async def replaced() -> None:
-        async with fs._copying_to("/put"):
+        async with fs._copying_to("/put", 0):
             await fs._vol.rename("/f", "/put")
             raise InterruptedError
 

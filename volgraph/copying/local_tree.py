@@ -123,7 +123,7 @@ class LocalTree:
                 fd = stack.enter_context(opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, follow))
                 made = identity_of(os.fstat(fd))
             except FileExistsError:
-                _require_room(path, follow, needs)
+                require_room(path, follow, needs)
                 fd = stack.enter_context(opened(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, follow))
             begun(made)
             yield LocalWriter(path, fd)
@@ -176,7 +176,8 @@ def opened(path: str, flags: int, follow: bool) -> Iterator[int]:
         os.close(fd)
 
 
-def _require_room(path: str, follow: bool, needs: int) -> None:
+def require_room(path: str, follow: bool, needs: int) -> None:
+    """ENOSPC: new contents of this size are known not to fit in place of the file."""
     try:
         old = os.stat(path, follow_symlinks=follow)
         lacking = growth(old, needs) - free_in(os.statvfs(path)) if mode_bits.S_ISREG(old.st_mode) else 0

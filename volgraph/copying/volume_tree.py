@@ -142,9 +142,13 @@ class VolumeTree:
             file = await self.volume._open(path, NEW, PRIVATE, follow)
             return file, (0, file._fd.gfid.ino)
         except FileExistsError:
-            if (lacking := await self._lacks_room(path, follow, needs)) > 0:
-                raise no_room(self.named(path), lacking) from None
+            await self.require_room(path, follow, needs)
             return await self.volume._open(path, WRITE, PRIVATE, follow), None
+
+    async def require_room(self, path: str, follow: bool, needs: int) -> None:
+        """ENOSPC: new contents of this size are known not to fit in place of the file."""
+        if (lacking := await self._lacks_room(path, follow, needs)) > 0:
+            raise no_room(self.named(path), lacking) from None
 
     async def _lacks_room(self, path: str, follow: bool, needs: int) -> float:
         """How many bytes are known to be missing if this file gets new contents."""
