@@ -57,7 +57,8 @@ def test_a_disk_is_emptied_left_out_and_taken_in_again(run: Run, folder: Path) -
     assert run("cat", "pool.vol:/d/x")[:2] == (0, "X")
     (folder / "pool.vol").write_text(BRICKS + POOL.format("a b"))
     assert run("drain", "--undo", "pool.vol", "b") == (0, "b gets new files again\n", "")
-    assert run("balance", "pool.vol") == (0, "moved 0 files, 0 B\n", "")
+    why = "No disk is fuller than the others by more than 5 %, or the spec lets its files go to no emptier one."
+    assert run("balance", "pool.vol") == (0, f"moved 0 files, 0 B\n{why}\n", "")
 
 
 def test_a_disk_that_had_no_files_when_the_names_were_built_may_not_be_mounted(run: Run, folder: Path) -> None:

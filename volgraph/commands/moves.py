@@ -95,6 +95,8 @@ async def balance_command(args: argparse.Namespace) -> int:
         files = "1 file stays" if moved.more_copies == 1 else f"{moved.more_copies:,} files stay"
         print(f"{files} where more copies are kept than on the disks of the pattern.")
         print(printable(f"To move them there all the same: {words.command('balance', '--fewer-copies')}"))
+    elif not moved.files and not moved.left:
+        print("No disk is fuller than the others by more than 5 %, or the spec lets its files go to no emptier one.")
     return 1 if moved.left else 0
 
 

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import Afr, HealReport
     from volgraph.translators.cluster.afr.children.foreign import Foreign
     from volgraph.translators.cluster.afr.healing.resolving import Policy
+    from volgraph.translators.cluster.unify import Unify
 
 
 def decisions(graph: Graph, rule: str | None, discard: bool = False) -> dict[str, Policy]:
@@ -82,7 +83,21 @@ async def accept(graph: Graph, name: str, join: bool = False) -> HealReport:
             places = {id: place for unify in graph.find(Unify) for place, id in unify.members.disks.items()}
             about = _about(error.disk, afr, name, places.get(error.disk.pool_id, ""))
             raise OSError(errno.ENOTEMPTY, f"{error.strerror}. {about}") from None
+    for unify in _missing_the_disk(graph, name) if join else ():
+        await unify.forget_disk(name)
     return report
+
+
+def _missing_the_disk(graph: Graph, name: str) -> list[Unify]:
+    """The unifies that await a disk of this name, though it has become a copy of one of their mirrors, and is up."""
+    from volgraph.translators.cluster.afr import Afr
+    from volgraph.translators.cluster.unify import Unify
+
+    def has_it(unify: Unify) -> bool:
+        mirrors = [node for child in unify.children for node in children_first(child) if isinstance(node, Afr)]
+        return any(copy.name == name for afr in mirrors for copy in afr.copies.children_up())
+
+    return [unify for unify in graph.find(Unify) if name in unify.members.left_out and has_it(unify)]
 
 
 def _about(disk: Foreign, afr: Afr, name: str, place: str) -> str:
@@ -126,6 +141,10 @@ async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
         known = {copy for afr in graph.find(Afr) for copy in afr.copies.names}
         raise unknown("copy", name, known.union(*disks.values()))
     left = Remaining()
+    if unifies := _missing_the_disk(graph, name):
+        for unify in unifies:
+            await unify.forget_disk(name)
+        return left
     for afr in afrs:
         found = await remaining(graph, afr, name)
         left = Remaining((*left.empty, *found.empty), {**left.incomplete, **found.incomplete})

@@ -4,14 +4,17 @@ back. The files `on0` are on the first child, those with `on1` on the second."""
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Awaitable, Callable
 from random import Random
 
 import pytest
 
+import volgraph
 from tests.translators.cluster.test_unify_availability import names_of
 from tests.translators.cluster.unify_bench import Bench, Disks, breaches, error_of, unified
-from volgraph.graph import ROOT_GFID, Gfid, Loc, NewAttributes
+from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc, NewAttributes
+from volgraph.translators import Memory, Unify
 from volgraph.translators.cluster.unify.debts import Debt
 from volgraph.translators.cluster.unify.labels import Label
 
@@ -134,6 +137,32 @@ async def test_a_file_that_is_away_has_its_last_size_and_time() -> None:
         assert caught.value.errno == errno.ENOTCONN
         mirror_above = bench.call.with_xdata({"trusted.afr.dirty": 12})
         assert await error_of(bench.top.lookup(mirror_above, Loc(found.gfid))) == errno.ENOTCONN
+
+
+async def test_a_file_that_was_synced_and_never_closed_is_not_taken_for_an_empty_one() -> None:
+    """sqlite would not roll back by such a journal, and would show half of a transaction."""
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        await bench.write("on0", b"")
+        await bench.write("on1", b"")
+        fd = Fd((await bench.find("on1")).gfid, os.O_RDWR)
+        await bench.top.open(bench.call, Loc(fd.gfid), os.O_RDWR, fd)
+        await bench.top.writev(bench.call, fd, b"12345", 0)
+        await bench.top.fsync(bench.call, fd)
+        bench.gates[1].turn(False)
+        assert (await bench.find("on1")).size == 5
+        bench.top.release(fd)
+
+
+@pytest.mark.parametrize("name", [".volgraph-debts", ".volgraph-journal", ".volgraph-moving"])
+async def test_the_names_of_the_unify_itself_are_refused_in_the_root(name: str) -> None:
+    async with volgraph.open(Unify("pool", [Memory("a")], namespace=Memory("names"))) as vol:
+        await vol.mkdir("d")
+        await vol.write_bytes(f"d/{name}", b"elsewhere it is a name like any other")
+        attempts = (vol.mkdir(name), vol.write_bytes(name, b""), vol.symlink("d", name), vol.mknod(name))
+        for attempt in (*attempts, vol.link(f"d/{name}", name), vol.rename("d", name)):
+            assert await error_of(attempt) == errno.EPERM
+        assert await vol.listdir("/") == ["d"]
 
 
 async def test_a_file_without_a_label_that_is_away_is_listed_and_is_not_taken_for_an_empty_one() -> None:

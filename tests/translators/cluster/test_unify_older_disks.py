@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import errno
+import random
 import shutil
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 import anyio
@@ -13,7 +15,7 @@ import pytest
 import volgraph
 from tests.translators.cluster.unify_bench import Disks, Plan, error_of, unified
 from volgraph.graph import ROOT_LOC
-from volgraph.healing.decisions import accept
+from volgraph.healing.decisions import accept, forget
 from volgraph.healing.unified import look_over
 from volgraph.testing.time.loop import run
 from volgraph.translators import Afr, Posix, Unify
@@ -237,3 +239,147 @@ async def test_an_old_disk_is_named_when_a_lost_namespace_is_built_anew(
     shutil.rmtree(tmp_path / "names")
     await adopt(pool(tmp_path))
     assert [line[:26] for line in caplog.messages if "older state" in line] == ["pool: b has an older state"] * restored
+
+
+# --- a restored disk has old names -----------------------------------------------------------------------------------
+
+
+def on_disk(folder: Path) -> set[str]:
+    paths = (str(path.relative_to(folder)) for path in folder.rglob("*"))
+    return {path for path in paths if not path.startswith(".glusterfs")}
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("edited", [True, False])
+async def test_an_old_copy_under_an_old_name_becomes_a_file_of_its_own(tmp_path: Path, edited: bool) -> None:
+    await write(pool(tmp_path), scan_b=b"first")
+    backup(tmp_path, "b")
+    today = b"second" if edited else b"first"
+    async with volgraph.open(spec := pool(tmp_path)) as vol:
+        await vol.rename("scan.b", "final.a")
+        assert (await spec.balance()).files == 1
+        await vol.write_bytes("final.a", today)
+    swap(tmp_path, "b")
+    before = (tmp_path / "b/scan.b").stat()
+    async with volgraph.open(pool(tmp_path)) as vol:
+        await accept(vol.graph, "b")
+        (stray,) = await look_over(vol.graph)
+        assert stray.note == "a copy, perhaps an old one, of a file that a has under another name"
+        assert [each.kind for each in await look_over(vol.graph, adopt=True)] == ["adopted"]
+        assert await vol.read_bytes("scan.b") == b"first"
+        after = await vol.stat("scan.b")
+        assert (after.st_mode, after.st_mtime_ns, after.st_nlink) == (before.st_mode, before.st_mtime_ns, 1)
+        await vol.write_bytes("scan.b", b"another one")
+        assert await vol.read_bytes("final.a") == today
+        assert not await look_over(vol.graph)
+    assert on_disk(tmp_path / "b") == {"scan.b"}
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("old", "link"), [("x.b", "y.b"), ("y.b", "x.b"), ("x.b", "d/y.b")])
+async def test_a_decision_about_a_double_counts_for_all_its_names(tmp_path: Path, old: str, link: str) -> None:
+    async with volgraph.open(pool(tmp_path)) as vol:
+        await vol.mkdir("d")
+        await vol.write_bytes(old, b"first")
+    backup(tmp_path, "b")
+    async with volgraph.open(spec := Unify("pool", pool(tmp_path).children, namespace=brick(tmp_path, "names"))) as vol:
+        await vol.link(old, link)
+        await spec.drain("b")
+        await spec.undo_drain("b")
+        await vol.write_bytes(old, b"second")
+    swap(tmp_path, "b")
+    async with volgraph.open(pool(tmp_path)) as vol:
+        await accept(vol.graph, "b")
+        assert not await look_over(vol.graph, old, keep="b")
+        assert on_disk(tmp_path / "a") == {"d"}
+        await vol.write_bytes(link, b"third")
+        await vol.unlink(old)
+        assert await vol.read_bytes(link) == b"third"
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("seed", range(8))
+async def test_a_restored_disk_gets_its_directories_to_their_present_places(tmp_path: Path, seed: int) -> None:
+    chance = random.Random(seed)
+    async with volgraph.open(pool(tmp_path)) as vol:
+        for path in ("p", "q", "p/q", "p/q/r", "q/r"):
+            await vol.mkdir(path)
+        for path in ("p", "p/q/r", "q"):
+            await vol.write_bytes(f"{path}/file.b", path.encode())
+    backup(tmp_path, "b")
+    async with volgraph.open(pool(tmp_path)) as vol:
+        for _ in range(30):
+            directories = sorted(on_disk(tmp_path / "a"))
+            new = f"{chance.choice(['', *directories])}/{chance.choice('pqr')}"
+            with suppress(OSError):
+                if not await vol.exists(new):
+                    await (vol.mkdir(new) if chance.random() < 0.1 else vol.rename(chance.choice(directories), new))
+    today = on_disk(tmp_path / "b")
+    swap(tmp_path, "b")
+    assert on_disk(tmp_path / "b") != today
+    async with volgraph.open(pool(tmp_path)) as vol:
+        await accept(vol.graph, "b")
+        assert not await look_over(vol.graph)
+    assert on_disk(tmp_path / "b") == today
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("newer", ["disk", "mirror"])
+@pytest.mark.parametrize(("inbox", "keep"), [("m", "z"), ("z", "m")])
+async def test_a_namespace_is_built_from_the_newer_disks(tmp_path: Path, newer: str, inbox: str, keep: str) -> None:
+    def spec() -> Unify:
+        return pool(tmp_path, "a", "b" if newer == "disk" else mirror(tmp_path, "cd"))
+
+    async with volgraph.open(spec()) as vol:
+        for path in (inbox, f"{inbox}/trip", keep):
+            await vol.mkdir(path)
+        await vol.write_bytes(f"{inbox}/trip/x.a", b"x")
+        await vol.write_bytes("tax.a", b"old")
+    backup(tmp_path, "a")
+    async with volgraph.open(spec()) as vol:
+        await vol.rename(f"{inbox}/trip", f"{keep}/trip")
+        await vol.write_bytes("tax.b", b"new")
+        await vol.rename("tax.b", "tax.a")
+    swap(tmp_path, "a")
+    shutil.rmtree(tmp_path / "names")
+    await adopt(spec())
+    async with volgraph.open(spec()) as vol:
+        assert [await vol.read_bytes(name) for name in ("tax.a", "tax.from-a.a")] == [b"new", b"old"]
+        assert await vol.read_bytes(f"{keep}/trip/x.a") == b"x"
+        await vol.rmdir(inbox)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("disk", ["with its files", "empty"])
+async def test_a_disk_that_has_become_a_copy_of_the_mirror_is_missed_no_more(tmp_path: Path, disk: str) -> None:
+    await write(pool(tmp_path, mirror(tmp_path, "cd"), "b", "e"), x_a=b"a", x_b=b"b")
+    if disk == "empty":
+        shutil.rmtree(tmp_path / "b")
+    async with volgraph.open(spec := pool(tmp_path, mirror(tmp_path, "cdb"), "e")) as vol:
+        await accept(vol.graph, "b", join=disk != "empty")
+        if disk == "empty":
+            assert spec.members.left_out == {"b"}
+            await forget(vol.graph, "b")
+        await vol.heal(full=True)
+        await look_over(vol.graph, discard=True)
+        assert await vol.listdir("/") == (["x.a"] if disk == "empty" else ["x.a", "x.b"])
+        assert (await vol.health()).verdict == "healthy"
+
+
+@pytest.mark.anyio
+async def test_a_folder_that_both_copies_of_a_mirror_have_got_alone_is_no_conflict(tmp_path: Path) -> None:
+    def spec() -> Unify:
+        return pool(tmp_path, mirror(tmp_path, "cd"), "b")
+
+    await write(spec(), x_a=b"x")
+    for away in "dc":
+        without = spec()
+        (tmp_path / away).rename(tmp_path / "away")
+        async with volgraph.open(without) as vol:
+            await vol.makedirs("new", exist_ok=True)
+            await vol.write_bytes(f"new/without-{away}.a", b"")
+        (tmp_path / "away").rename(tmp_path / away)
+    async with volgraph.open(spec()) as vol:
+        assert (await vol.heal()).clean
+        assert not await look_over(vol.graph)
+        assert sorted(await vol.listdir("new")) == ["without-c.a", "without-d.a"]

@@ -43,6 +43,7 @@ when a child or the namespace was replaced
     lost_namespace       an empty namespace is refused
     directory_heal       directories are made again where they are missing
     looking_over         `volgraph heal` compares the namespace with the children
+    misplaced_directories  and moves directories that a child has under an old path
     adopting             what only a child has is entered into the namespace
 
 what an afr above a unify asks for

@@ -4,16 +4,18 @@ has the name, the stray gets another one."""
 from __future__ import annotations
 
 import stat
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from volgraph.graph import Gfid, Iatt, Loc, Translator
 from volgraph.graph.whole_listing import entries_of
 
 from . import access_lists
-from .labels import Label
+from .copying import Copy, clear_staging
+from .labels import Label, label_of
 from .locking import locked
 from .members import Members
 from .paying import is_at, mode_and_owner
+from .relocating import only_mover
 from .same_files import beside_known_file
 from .strays import free_name
 
@@ -35,6 +37,36 @@ async def adopt_file(members: Members, child: Translator, loc: Loc) -> str:
     if place == loc:
         return ""
     return f"as {place.name.decode(errors='replace')}{how and f', {how}'}"
+
+
+async def holder_of_original(members: Members, child: Translator, gfid: Gfid, loc: Loc) -> Translator | None:
+    """For a stray with the gfid of a file of the volume: the other child that has that file, and not under this name.
+    None: the stray is a name of the file itself."""
+    label = await label_of(members, gfid)
+    holder = None if label is None else members.child_with(label.disk)
+    if holder is None or holder is child:
+        return None
+    return None if holder in members.children_up and await is_at(members, holder, gfid, loc) else holder
+
+
+async def adopt_copy(members: Members, child: Translator, loc: Loc) -> str:
+    """As `adopt_file`, for a stray that has the gfid of a file on another child. It becomes a file of its own. As a
+    hard link of the other one, each change of it would overwrite a file that the person has not named."""
+    async with only_mover(members):
+        try:
+            old = (await child.lookup(members.own_call(), loc)).iatt
+            copy = await Copy.begin(members, old.gfid, child, child, new=members.unify.seams.new_gfid())
+            with closing(copy):
+                if old.is_file:
+                    await copy.catch_up(old.size)
+                await copy.take_attributes(old)
+                await copy.sync()
+            async with locked(members, (loc,)):
+                if await is_at(members, child, old.gfid, loc):
+                    await child.rename(members.own_call(), copy.staged, loc)
+        finally:
+            await clear_staging(members)
+    return await adopt_file(members, child, loc)
 
 
 async def adopt_directory(members: Members, child: Translator, loc: Loc) -> str:

@@ -11,7 +11,6 @@ from contextlib import suppress
 import anyio.lowlevel
 
 from volgraph.graph import (
-    ROOT_GFID,
     Call,
     Fd,
     Gfid,
@@ -27,11 +26,9 @@ from volgraph.graph.whole_listing import entries_of
 
 from ..checksums import range_checksums
 from ..kept_from_above import KEPT_FROM_ABOVE
+from .hidden import STAGING
 from .members import Members
 from .verdict import ABSENT
-
-STAGING = Loc(parent=ROOT_GFID, name=b".volgraph-moving")
-"""The folder of a child with files that are not complete yet."""
 
 PIECE_BYTES = 1 << 20
 TARGET_BYTES_MAX = 4096
@@ -42,7 +39,7 @@ BRICKS_OWN = ("trusted.gfid", "trusted.glusterfs.", "trusted.pgfid.", "glusterfs
 
 @define(eq=False)
 class Copy:
-    """The copy of a file on another child, in the folder for unfinished ones, and with the gfid of the file."""
+    """The copy of a file, in a child's folder for unfinished ones. It has the gfid of the file, or a `new` one."""
 
     members: Members
     gfid: Gfid
@@ -51,7 +48,9 @@ class Copy:
     staged: Loc
     """Its name in that folder."""
     fd: Fd
-    """Open on both children."""
+    """Of the file."""
+    made: Fd
+    """Of the copy: the same one, unless the copy has a new gfid."""
     call: Call
     copied: Callable[[int], object]
     """Told of each piece that is copied for the first time."""
@@ -62,27 +61,34 @@ class Copy:
 
     @classmethod
     async def begin(
-        cls, members: Members, gfid: Gfid, source: Translator, target: Translator, copied: Callable[[int], object]
+        cls,
+        members: Members,
+        gfid: Gfid,
+        source: Translator,
+        target: Translator,
+        copied: Callable[[int], object] = lambda length: None,
+        new: Gfid | None = None,
     ) -> Copy:
         """ENOSPC and others of the target."""
         call = members.own_call()
         iatt = (await source.lookup(call, Loc(gfid))).iatt
         place = Loc(parent=await staging_folder(members, target), name=gfid.hex().encode())
-        copy = cls(members, gfid, source, target, place, Fd(gfid, os.O_RDWR), call, copied)
-        making = members.own_call({"gfid-req": gfid})
+        fd = Fd(gfid, os.O_RDWR)
+        copy = cls(members, gfid, source, target, place, fd, Fd(new, os.O_RDWR) if new else fd, call, copied)
+        making = members.own_call({"gfid-req": copy.made.gfid})
         if iatt.is_symlink:
             link = (await source.readlink(call, Loc(gfid), TARGET_BYTES_MAX)).target
             await target.symlink(making, link, place, 0)
         else:
             await target.mknod(making, place, stat.S_IFMT(iatt.mode) | 0o600, iatt.rdev, 0)
         if iatt.is_file:
-            for node in (source, target):
-                await node.open(call, Loc(gfid), os.O_RDWR, copy.fd)
+            await source.open(call, Loc(gfid), os.O_RDWR, fd)
+            await target.open(call, Loc(copy.made.gfid), os.O_RDWR, copy.made)
         return copy
 
     def close(self) -> None:
-        for node in (self.source, self.target):
-            node.release(self.fd)
+        self.source.release(self.fd)
+        self.target.release(self.made)
 
     async def state(self) -> Iatt:
         """The attributes of the file."""
@@ -90,19 +96,19 @@ class Copy:
 
     async def catch_up(self, size: int) -> None:
         """Make the first `size` bytes equal, and drop what the copy has after them. Pieces of zeros stay holes."""
-        call, fd = self.call, self.fd
-        await self.target.ftruncate(call, fd, size)
+        call = self.call
+        await self.target.ftruncate(call, self.made, size)
         self.is_whole = True
         for offset in range(0, size, PIECE_BYTES):
             await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
             length = min(PIECE_BYTES, size - offset)
             if not self.is_fresh and await self._is_equal(offset, length):
                 continue
-            data = bytes(await read_in_full(self.source, call, fd, length, offset))
+            data = bytes(await read_in_full(self.source, call, self.fd, length, offset))
             if len(data) < length:
                 self.is_whole = False
             if not self.is_fresh or data.count(0) != len(data):
-                await write_in_full(self.target, call, fd, data, offset)
+                await write_in_full(self.target, call, self.made, data, offset)
             if self.is_fresh:
                 self.copied(length)
         self.is_fresh = False
@@ -113,12 +119,12 @@ class Copy:
 
     async def take_attributes(self, iatt: Iatt) -> None:
         """Give the copy the owner, xattrs, mode and times of the file. In this order: each may undo a later one."""
-        call, loc = self.call, Loc(self.gfid)
-        xattrs = (await self.source.getxattr(call, loc, None)).values
+        call, loc = self.call, Loc(self.made.gfid)
+        xattrs = (await self.source.getxattr(call, Loc(self.gfid), None)).values
         xattrs = {
             key: value
             for key, value in xattrs.items()
-            if key.startswith(KEPT_FROM_ABOVE) or not key.startswith(BRICKS_OWN)
+            if (self.made is self.fd if key.startswith(KEPT_FROM_ABOVE) else not key.startswith(BRICKS_OWN))
         }
         if any(key.startswith("trusted.afr.") and any(value) for key, value in xattrs.items()):
             raise fail(errno.EBUSY, "a mirror has not healed it yet")
@@ -131,8 +137,8 @@ class Copy:
 
     async def sync(self) -> None:
         """The bytes, and the names that the copy has got."""
-        if self.fd.slots:
-            await self.target.fsync(self.call, self.fd)
+        if self.made.slots:
+            await self.target.fsync(self.call, self.made)
 
 
 async def staging_folder(members: Members, child: Translator) -> Gfid:

@@ -30,7 +30,8 @@ from volgraph.graph.whole_listing import entries_of
 
 from . import directory_heal
 from .copies_kept import copies_kept
-from .copying import STAGING, clear_staging
+from .copying import clear_staging
+from .hidden import STAGING
 from .holders import entry_at
 from .known_disks import note_too_few_copies, read_draining, set_draining
 from .labels import Label

@@ -1,10 +1,12 @@
-"""What stands in the root of the namespace, and callers do not see."""
+"""What stands in the roots of the namespace and the children, and callers do not see."""
 
 from __future__ import annotations
 
+import errno
+import os
 from collections.abc import Awaitable, Callable
 
-from volgraph.graph import ROOT_GFID, Call, Entries, Fd, Loc
+from volgraph.graph import ROOT_GFID, Call, Entries, Fd, Loc, fail
 
 DEBTS = Loc(parent=ROOT_GFID, name=b".volgraph-debts")
 """The folder of debts (see debts.py). Is there only while there are some."""
@@ -13,10 +15,19 @@ JOURNAL = Loc(parent=ROOT_GFID, name=b".volgraph-journal")
 or after it was killed."""
 
 HIDDEN = frozenset((DEBTS.name, JOURNAL.name))
+STAGING = Loc(parent=ROOT_GFID, name=b".volgraph-moving")
+"""The folder of a child with files that are not complete yet (see copying.py)."""
+RESERVED = HIDDEN | {STAGING.name}
 
 
 def is_hidden(loc: Loc) -> bool:
     return loc.name in HIDDEN and loc.parent == ROOT_GFID
+
+
+def refuse_reserved(call: Call, new: Loc) -> None:
+    """EPERM: what a program made at this name would be hidden or removed. Translators (pid below zero) may."""
+    if new.name in RESERVED and new.parent == ROOT_GFID and call.pid >= 0:
+        raise fail(errno.EPERM, f"{os.fsdecode(new.name)}: a cluster/unify needs this name itself; choose another one")
 
 
 async def listed(

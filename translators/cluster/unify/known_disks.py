@@ -42,7 +42,7 @@ from .hidden import HIDDEN
 from .locking import list_locked
 from .lost_namespace import is_empty
 from .members import Members
-from .milestones import Notes, begin_ahead, number_on_disk, tell, warn_of_older
+from .milestones import Notes, begin_ahead, find_older, number_on_disk, tell
 from .mirror_copies import is_one_of_several_copies, second_copies
 from .twins import take_over_id
 
@@ -204,7 +204,7 @@ def next_step(name: str, why: str) -> str:
     if why.startswith(ONE_COPY):
         return f"write the mirror in the spec again; to use this disk alone for good: heal --accept {name}"
     if why.startswith(SAME_DISK):
-        return "correct its directory in the spec"
+        return f"correct its directory in the spec; if it is an old copy of that disk, give {name} an empty directory"
     if why.startswith(SAME_MIRROR):
         return f"make that mirror one child in the spec; or heal it, and then give {name} an empty directory"
     return "it is asked again by itself"
@@ -217,8 +217,8 @@ async def accept(members: Members, name: str) -> None:
         known, found, troubles = roots.known or (), roots.found, roots.troubles
         if name not in found:
             raise fail(errno.ENOTCONN, f"{name} is away{f': {troubles[name]}' if name in troubles else ''}")
-        if judge(known, found).kept_out.get(name, "").startswith(SAME_DISK):
-            raise fail(errno.EINVAL, f"{name} has the same disk as another child: correct its directory in the spec")
+        if (why := judge(known, found).kept_out.get(name, "")).startswith(SAME_DISK):
+            raise fail(errno.EINVAL, f"{name}: {why} ({next_step(name, why)})")
         await _refuse_older_namespace(members, roots)
         if judge(known, found).renamed.get(found[name]) == name:  # one disk of a mirror
             await note_lost(members)
@@ -369,7 +369,7 @@ async def _enter(members: Members, roots: Roots) -> tuple[list[Disk], Verdict]:
     is_built_anew = roots.is_namespace_older or (known is None and any(found.values()))
     if is_built_anew:
         used = [members.by_name[name] for name, id in found.items() if id and name not in verdict.kept_out]
-        warn_of_older(members, {child: roots.numbers[child.name] for child in used})
+        find_older(members, {child: roots.numbers[child.name] for child in used})
         with suppress(OSError):
             notes = await begin_ahead(members, max(notes.own, *roots.numbers.values()), used)
     disks = [attrs.evolve(disk, name=verdict.renamed.get(disk.id, disk.name)) for disk in known or () if disk.id]

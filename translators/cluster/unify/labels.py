@@ -22,8 +22,8 @@ _TIME_MAX = (1 << 63) - 1
 
 @define
 class Label:
-    """`disk`: the id of the child's disk, as hexadecimal digits. Size and time are those of the last flush after a
-    write, or of the last call that set them."""
+    """`disk`: the id of the child's disk, as hexadecimal digits. Size and time are those of the last flush or sync
+    after a write, or of the last call that set them."""
 
     disk: str
     size: int = 0

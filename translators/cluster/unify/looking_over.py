@@ -1,9 +1,9 @@
 """`volgraph heal` compares the namespace with what is on the children, directory by directory.
 
-It mends what needs no decision: debts, missing directories and labels, files under an old path, and second copies with
-the same bytes. The rest is found and reported. Strays are entered into the namespace only if a person asks for it, as a
-disk that was away for long has files that were deleted meanwhile. In the same way an empty namespace is built anew.
-What the heal of a mirror below has kept beside a file needs no question: a person has to see it to decide about it.
+It mends what needs no decision: debts, missing directories and labels, objects under an old path, and second copies
+with the same bytes. The rest is found and reported. Strays are entered into the namespace only if a person asks for it,
+as a disk that was away for long has files that were deleted meanwhile. In the same way an empty namespace is built
+anew. What the heal of a mirror below has kept beside a file needs no question: a person has to see it to decide.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from volgraph.graph.whole_listing import entries_of
 
 from ..file_names import is_kept_version
 from . import directory_heal
-from .adopting import adopt_directory, adopt_file
-from .copying import STAGING, clear_staging
-from .hidden import is_hidden
+from .adopting import adopt_copy, adopt_directory, adopt_file, holder_of_original
+from .copying import clear_staging
+from .hidden import STAGING, is_hidden
 from .holders import find
 from .known_disks import note_doubles, note_lost, note_too_few_copies, nothing_is_lost
 from .labels import Label, label_of, write_label
@@ -33,11 +33,17 @@ from .looking import look_at_disks
 from .lost_namespace import is_empty
 from .members import Members
 from .mirrors_below import why_maybe_old
+from .misplaced_directories import MisplacedDirectories
 from .paying import is_at, pay
 from .relocating import only_mover
 from .same_files import have_same_bytes
 from .strays import DIRECTORY, free_names, is_of_disk
 from .transaction import read_settled
+
+WALKS_MAX = 4
+"""A walk is repeated after it has moved directories, but not for ever: programs may keep renaming them."""
+FOUND_ONCE = ("adopted", "empty", "older")
+"""The findings that a second walk does not make again."""
 
 
 @frozen
@@ -78,6 +84,9 @@ class LookingOver:
     """How many files have too few copies."""
     _elsewhere: dict[Gfid, list[tuple[Translator, Loc, bytes]]] = attrs.field(factory=dict)
     """Where children have files that the namespace has under another name: the child, the place and its path."""
+    _misplaced: MisplacedDirectories = attrs.field(init=False)
+    _decided: set[Gfid] = attrs.field(factory=set)
+    """Doubles with several names of which the version on `keep` counts. It does so under all these names."""
 
     async def run(self) -> list[Finding]:
         members = self.members
@@ -98,14 +107,38 @@ class LookingOver:
         if why := why_maybe_old(members.namespace):  # files would get their old names back, and new ones seem strays
             self._report("failed", self.below, note=f"the names are not compared with the disks, as {why}")
             return self.found
-        todo = [(ROOT_GFID, b"/")]
-        while todo:
-            gfid, path = todo.pop()
-            todo += await self._compare(gfid, path)
+        if is_new and members.doubtful:
+            await self._walk(self._adopt_from_the_others)
+        await self._compare_all()
         if self.change:
             await pay(members)  # directories that were missing are there
         await self._put_in_place()
         await self._enter_further_names()
+        await self._leave_notes()
+        return self.found
+
+    async def _walk(self, visit: Callable[[Gfid, bytes], Awaitable[list[tuple[Gfid, bytes]]]]) -> None:
+        """Visit each directory before those in it."""
+        self.found = [each for each in self.found if each.kind in FOUND_ONCE]
+        self._missing, self._elsewhere, self._too_few = {}, {}, 0
+        self._misplaced = MisplacedDirectories(self.members)
+        todo = [(ROOT_GFID, b"/")]
+        while todo:
+            todo += await visit(*todo.pop())
+
+    async def _compare_all(self) -> None:
+        def failed(path: bytes, child: Translator, error: OSError) -> None:
+            self._report("failed", path, (child,), str(error))
+
+        for _ in range(WALKS_MAX):
+            decided = len(self._decided)
+            await self._walk(self._compare)
+            if not (self.change and await self._misplaced.move(failed)) and len(self._decided) == decided:
+                return
+
+    async def _leave_notes(self) -> None:
+        """For `status`: what this walk has found, or has found to be over."""
+        members = self.members
         all_here = not members.children_away and not any(map(why_maybe_old, members.children))
         is_complete = self.change and self.below == b"/" and all_here and self.is_spare is None
         kinds = {each.kind for each in self.found}
@@ -120,7 +153,6 @@ class LookingOver:
         if self.change and ("double" in kinds or (is_complete and "failed" not in kinds)):
             with suppress(OSError):
                 await note_doubles(members, "double" in kinds)
-        return self.found
 
     async def _look_to_adopt(self) -> bool:
         """Returns True if the namespace is empty. ENOTCONN: a disk is away, and its names would be missing."""
@@ -158,38 +190,57 @@ class LookingOver:
 
     # --- one directory -----------------------------------------------------------------------------------------------
 
+    async def _adopt_from_the_others(self, directory: Gfid, path: bytes) -> list[tuple[Gfid, bytes]]:
+        """A namespace is built from the children that are not `doubtful` first. An old disk would put directories back
+        to where they were, and give the names to old files. What fails here is met again by the next walk."""
+        members, there = self.members, dict[Translator, dict[bytes, Entry]]()
+        with suppress(OSError):
+            for child in members.children_up:
+                if child.name not in members.doubtful:
+                    with suppress(FileNotFoundError):
+                        there[child] = await self._entries(child, directory)
+            await self._enter_strays(directory, path, await self._names(directory), there)
+            names = await self._names(directory)
+            return [(iatt.gfid, _inside(path, name)) for name, (iatt, _) in names.items() if iatt.is_dir]
+        return []
+
     async def _compare(self, directory: Gfid, path: bytes) -> list[tuple[Gfid, bytes]]:
         """Compare one directory. Returns the directories in it. What fails ends the comparison of this directory, and
         not the walk."""
-        members, call = self.members, self.members.own_call()
+        members = self.members
         there: dict[Translator, dict[bytes, Entry]] = {}
         try:
             for child in members.children_up:
                 with suppress(FileNotFoundError):
-                    there[child] = {each.name: each for each in await entries_of(child, call, directory, True)}
+                    there[child] = await self._entries(child, directory)
             names = await self._names(directory)
             if await self._enter_strays(directory, path, names, there):
                 names = await self._names(directory)
                 for child in there:
-                    there[child] = {each.name: each for each in await entries_of(child, call, directory, True)}
+                    there[child] = await self._entries(child, directory)
         except OSError as error:
             self._report("failed", path, note=str(error))
             return []
         inside = []
         for name, (iatt, label) in names.items():
-            loc, at = Loc(parent=directory, name=name), path.rstrip(b"/") + b"/" + name
+            loc, at = Loc(parent=directory, name=name), _inside(path, name)
+            holders = [
+                child for child, entries in there.items() if name in entries and _gfid(entries[name]) == iatt.gfid
+            ]
             if iatt.is_dir:
+                lacking = [child for child in members.children_up if child not in holders]
+                self._misplaced.wanted += [(child, iatt.gfid, loc, at) for child in lacking]
                 if self.change:
                     with suppress(OSError):
                         await directory_heal.compare(members, loc, iatt)
                 inside.append((iatt.gfid, at))
                 continue
-            holders = [
-                child for child, entries in there.items() if name in entries and _gfid(entries[name]) == iatt.gfid
-            ]
             with suppress(OSError):
                 await self._judge(loc, at, iatt, label, holders)
         return inside
+
+    async def _entries(self, child: Translator, directory: Gfid) -> dict[bytes, Entry]:
+        return {each.name: each for each in await entries_of(child, self.members.own_call(), directory, True)}
 
     async def _names(self, directory: Gfid) -> dict[bytes, tuple[Iatt, Label | None]]:
         """What the namespace has in a directory."""
@@ -220,7 +271,10 @@ class LookingOver:
         if labelled is not None and labelled not in holders and await self._named_by_label(loc, iatt, labelled):
             holders = [labelled, *holders]
         if len(holders) > 1:
-            decided = [child for child in holders if child.name == self.keep and self._is_wanted(path)]
+            is_meant = self._is_wanted(path) or iatt.gfid in self._decided
+            decided = [child for child in holders if child.name == self.keep and is_meant]
+            if decided and iatt.nlink > 1:
+                self._decided.add(iatt.gfid)
             kept = (decided or [child for child in holders if child is labelled] or holders)[0]
             await self._join(loc, path, iatt.gfid, kept, holders, bool(decided))
         elif holders:
@@ -300,13 +354,15 @@ class LookingOver:
                     known[0].gfid == gfid or (known[0].is_dir and entry.kind == DIRECTORY and not gfid)
                 ):
                     continue
-                loc, at = Loc(parent=directory, name=name), path.rstrip(b"/") + b"/" + name
+                loc, at = Loc(parent=directory, name=name), _inside(path, name)
                 if loc == STAGING or (known is None and is_of_disk(loc)):
                     continue
                 if known is not None and entry.iatt is None and await self._is_listed_blindly(child, loc, known[0]):
                     continue
                 if gfid and await is_at(self.members, self.members.namespace, gfid, Loc(gfid)):
-                    if entry.kind != DIRECTORY:
+                    if entry.kind == DIRECTORY:
+                        self._misplaced.found[child, gfid] = loc
+                    else:
                         self._elsewhere.setdefault(gfid, []).append((child, loc, at))
                 elif self._is_wanted(at) and (self.adopt or (self.change and is_kept_version(name))):
                     adopt = adopt_directory if entry.kind == DIRECTORY else adopt_file
@@ -354,7 +410,8 @@ class LookingOver:
 
     async def _enter_further_names(self) -> None:
         """A file can have more names on a child than in the namespace, such as hard links in several directories. Each
-        is a stray, unless the file has just left it for its right one."""
+        is a stray, unless the file has just left it for its right one. So is a copy of a file that has since got
+        another name and another child."""
         members, changed = self.members, dict[Gfid, bytes]()
         for gfid, places in self._elsewhere.items():
             if gfid in self._missing and not self.change:
@@ -363,9 +420,14 @@ class LookingOver:
                 try:
                     if await is_at(members, members.namespace, gfid, loc) or not await is_at(members, child, gfid, loc):
                         continue
+                    holder = await holder_of_original(members, child, gfid, loc)
                     if self.adopt and self._is_wanted(path):
-                        self._report("adopted", path, (child,), await adopt_file(members, child, loc))
+                        adopt = adopt_file if holder is None else adopt_copy
+                        self._report("adopted", path, (child,), await adopt(members, child, loc))
                         changed[loc.parent] = path.rpartition(b"/")[0] or b"/"
+                    elif holder is not None:
+                        note = f"a copy, perhaps an old one, of a file that {holder.name} has under another name"
+                        self._report("stray", path, (child,), note)
                     else:
                         self._report("stray", path, (child,), "another name of a file of the volume")
                 except OSError as error:
@@ -395,6 +457,10 @@ class LookingOver:
                 await free_names(members, (child,), new, (gfid,))
                 await child.rename(members.own_call(), old, new)
                 await write_label(members, gfid, child, (await child.lookup(members.own_call(), new)).iatt)
+
+
+def _inside(path: bytes, name: bytes) -> bytes:
+    return path.rstrip(b"/") + b"/" + name
 
 
 def _is_older(file: Iatt, label: Label) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import itertools
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import cached_property
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -103,6 +103,8 @@ class Members:
         """A heal has found a file with other bytes on two children, and none has found since that there is none."""
         self.kept_out: dict[str, str] = {}
         """By the name of a child that is up and takes no part, the reason."""
+        self.doubtful: Collection[str] = ()
+        """While the namespace is built anew: the names of the children that may be old states of themselves."""
         self.namespace_trusted = False
         """True once the namespace is known not to be lost (see lost_namespace.py)."""
         self.owner_salt = b""

@@ -123,16 +123,18 @@ def _passes(member: Translator) -> bool:
     return not any(node.remote or len(node.below) > 1 for node in children_first(member))
 
 
-def warn_of_older(members: Members, numbers: Mapping[Translator, int]) -> None:
-    """Before the namespace is built anew. Only the lost one knew whether a disk with a lower number was merely away."""
-    highest = max(numbers.values(), default=0)
-    for child, number in numbers.items():
-        if 0 < number < highest and _passes(child):
-            log.warning(
-                "%s: %s has an older state than other disks (was it away, or restored from a backup?): its files may "
-                "be old versions, or ones that were deleted since",
-                *(members.name, child.name),
-            )
+def find_older(members: Members, numbers: Mapping[Translator, int]) -> None:
+    """Before the namespace is built anew. Only the lost one knew whether a disk with a lower number was merely away. If
+    the numbers tell nothing, mirrors count for more than single disks: they are away less often."""
+    single = [child for child in numbers if _passes(child)]
+    older = [child for child in single if 0 < numbers[child] < max(numbers.values())]
+    for child in older:
+        log.warning(
+            "%s: %s has an older state than other disks (was it away, or restored from a backup?): its files may be "
+            "old versions, or ones that were deleted since",
+            *(members.name, child.name),
+        )
+    members.doubtful = [child.name for child in older or (single if len(single) < len(numbers) else ())]
 
 
 async def begin_ahead(members: Members, highest: int, disks: Sequence[Translator]) -> Notes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Collection, Mapping
+from contextlib import suppress
 from typing import TypeVar
 
 import attrs
@@ -176,6 +177,18 @@ class OnePlace(Translator):
         return await self._at_fd(call, fd, lambda place, _: place.flush(call, fd))
 
     def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Changed]:
+        """Writes the label, too. A file that is away would show as empty, and sqlite takes an empty journal for
+        none."""
+
+        async def sync_and_label(place: Translator, _: Loc) -> Changed:
+            reply = await place.fsync(call, fd, datasync)
+            with suppress(OSError):
+                iatt = reply.post or (await place.fstat(self.members.brief, fd)).iatt
+                await write_label(self.members, fd.gfid, place, iatt)
+            return reply
+
+        if fd.gfid in self.members.written:
+            return self._at_fd(call, fd, sync_and_label)
         return self._at_fd(call, fd, lambda place, _: place.fsync(call, fd, datasync))
 
     # --- fops: extended attributes -----------------------------------------------------------------------------------

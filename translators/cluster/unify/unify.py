@@ -53,7 +53,7 @@ from . import attributes, directory_heal, listing, moving, names, suspicion
 from .copies_kept import has_too_few
 from .emptying import Moved, Report, balance, drain, undo_drain
 from .glancing import glance
-from .hidden import listed
+from .hidden import listed, refuse_reserved
 from .holders import Found, find, iatt_for
 from .intents import Unsettled
 from .known_disks import accept, forget, known_names, next_step, note_too_few_copies
@@ -421,6 +421,7 @@ class Unify(OnePlace):
         return members.tasks.begin(work) if members.wait_in_any_task else members.tasks.start(work)
 
     def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:
+        refuse_reserved(call, loc)
         new = Create(self.members, self._scheduler, call, loc, flags, mode, umask, fd)
         return self._change(change_names(self.members, (loc,), new.make))
 
@@ -429,17 +430,21 @@ class Unify(OnePlace):
         return all(node.whole_files for node in self.below)
 
     def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Awaitable[Made]:
+        refuse_reserved(call, loc)
         new = Mknod(self.members, self._scheduler, call, loc, mode, rdev, umask)
         return self._change(change_names(self.members, (loc,), new.make))
 
     def mkdir(self, call: Call, loc: Loc, mode: int, umask: int) -> Awaitable[Made]:
+        refuse_reserved(call, loc)
         return self._change(names.mkdir(self.members, call, loc, mode, umask))
 
     def symlink(self, call: Call, target: bytes, loc: Loc, umask: int) -> Awaitable[Made]:
+        refuse_reserved(call, loc)
         new = Symlink(self.members, self._scheduler, call, loc, target, umask)
         return self._change(change_names(self.members, (loc,), new.make))
 
     def link(self, call: Call, old: Loc, new: Loc) -> Awaitable[Made]:
+        refuse_reserved(call, new)
         return self._change(names.link(self.members, call, old, new))
 
     def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Awaitable[Removed]:
@@ -449,6 +454,7 @@ class Unify(OnePlace):
         return self._change(names.rmdir(self.members, call, loc, xflags))
 
     def rename(self, call: Call, old: Loc, new: Loc) -> Awaitable[Renamed]:
+        refuse_reserved(call, new)
         return self._change(moving.rename(self.members, call, old, new))
 
     async def getxattr(self, call: Call, loc: Loc, name: str | None) -> Xattrs:

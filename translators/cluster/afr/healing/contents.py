@@ -37,7 +37,7 @@ from ..changelog import Kind
 from ..verdict import Copy, Direction, best_file
 from .comparing import BLOCK_BYTES, compare_bytes, device, in_groups, targets, xattrs_to_share
 from .edits import copies_that_count, was_on_all_copies
-from .examining import choose, examine_attributes, examine_contents, examine_target
+from .examining import choose, examine_attributes, examine_contents, examine_target, latest_of_equal_directories
 from .healing import Healing, NotNow
 from .keeping import keep_bytes_beside
 from .later_writes import was_written_later
@@ -464,7 +464,8 @@ async def heal_metadata(healing: Healing, found: Callable[[Gfid], None]) -> bool
 
     Which copies are right, in this order:
 
-    1. Every copy is blamed: the one that the policy chooses. SplitBrain: there is no policy, or it cannot tell.
+    1. Every copy is blamed: of directories that differ only in their times, the latest. Else the one that the policy
+       chooses. SplitBrain: there is no policy, or it cannot tell.
     2. Some copies are not blamed, and all outcomes are known: these copies.
     3. Some copies are not blamed, but an outcome is unknown: the first of them.
     """
@@ -475,7 +476,8 @@ async def heal_metadata(healing: Healing, found: Callable[[Gfid], None]) -> bool
         return False
     direction = healing.directed(Kind.METADATA)
     if direction.split:
-        right = choose(healing, [frozenset((child,)) for child in sorted(healing.copies)], "the attributes differ")
+        each = [frozenset((child,)) for child in sorted(healing.copies)]
+        right = latest_of_equal_directories(healing) or choose(healing, each, "the attributes differ")
         direction = Direction(right, frozenset(healing.copies) - right)
     sources, sinks = set(direction.sources), set(direction.sinks)
     source = min(sources - healing.stand_ins or sources)

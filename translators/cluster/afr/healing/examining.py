@@ -249,6 +249,15 @@ def choose(healing: Healing, groups: Sequence[frozenset[int]], why: str) -> froz
     return healing.right
 
 
+def latest_of_equal_directories(healing: Healing) -> frozenset[int] | None:
+    """The copy of a directory that was changed last, if all have the same attributes but for their times. A unify above
+    gives a copy that is back the directories that it lacks: a person would have nothing to choose between."""
+    copies = healing.copies
+    if healing.away or healing.right or not copies[min(copies)].iatt.is_dir or len(_groups_of_equals(healing)) > 1:
+        return None
+    return frozenset((max(sorted(copies), key=lambda child: copies[child].iatt.mtime_ns),))
+
+
 def _groups_of_equals(healing: Healing) -> Sequence[frozenset[int]]:
     """The copies in groups of equal attributes, that of the first child first."""
     groups: list[set[int]] = []

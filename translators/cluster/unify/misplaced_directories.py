@@ -1,0 +1,51 @@
+"""Directories that a child has under an old path, as it was restored from a backup. A heal moves them.
+
+Files are found by the gfid of their directory, so they can be read meanwhile. But the directory that the child still
+has them in cannot be removed, and the child cannot be drained.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import attrs
+
+from volgraph.graph import Gfid, Loc, Translator
+from volgraph.graph.lazy_attrs import define
+
+from .locking import locked
+from .members import Members
+from .mirrors_below import why_maybe_old
+from .paying import is_at
+from .strays import free_names
+
+
+@define
+class MisplacedDirectories:
+    """What one walk has seen of them."""
+
+    members: Members
+    found: dict[tuple[Translator, Gfid], Loc] = attrs.field(factory=dict)
+    """Where children have directories that the namespace has elsewhere."""
+    wanted: list[tuple[Translator, Gfid, Loc, bytes]] = attrs.field(factory=list)
+    """Where children lack directories, with the paths. Those above come first, so none is moved into itself."""
+
+    async def move(self, failed: Callable[[bytes, Translator, OSError], object]) -> bool:
+        """True if there were any. Then another walk may find more, and makes the empty ones that have made way."""
+        misplaced = [each for each in self.wanted if each[:2] in self.found and not why_maybe_old(each[0])]
+        for child, gfid, new, path in misplaced:
+            self.members.inodes[gfid].compared = -1
+            try:
+                await self._move(child, gfid, new)
+            except OSError as error:
+                failed(path, child, error)
+        return bool(misplaced)
+
+    async def _move(self, child: Translator, gfid: Gfid, new: Loc) -> None:
+        members, old = self.members, self.found[child, gfid]
+        async with locked(members, (old, new)):
+            if await is_at(members, members.namespace, gfid, new) and await is_at(members, child, gfid, old):
+                for aside in await free_names(members, (child,), new, (gfid,)):  # it may have to move, too
+                    other = (await child.lookup(members.own_call(), aside)).iatt.gfid
+                    self.found[child, other] = aside
+                await child.rename(members.own_call(), self.found[child, gfid], new)
