@@ -14,11 +14,14 @@ NO_FILES = frozenset((b".", b"..", b"lost+found"))
 """Names in the root of a disk that say nothing about its files: each new ext4 disk has the last one."""
 
 
-async def entries_of(child: Translator, call: Call, gfid: Gfid, attributes: bool = False) -> list[Entry]:
-    """All names of a directory. With `attributes`, those come along where the child can tell them."""
+async def entries_of(
+    child: Translator, call: Call, gfid: Gfid, attributes: bool = False, into: list[Entry] | None = None
+) -> list[Entry]:
+    """All names of a directory. With `attributes`, those come along where the child can tell them. If the listing
+    fails, a list given as `into` has the names up to there."""
     fd = Fd(gfid, is_dir=True)
     await child.opendir(call, Loc(gfid), fd)
-    entries: list[Entry] = []
+    entries = [] if into is None else into
     offset = 0
     try:
         while True:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+import volgraph
 from tests.acceptance.copies.histories import (
     SAVING,
     Save,
@@ -19,6 +20,7 @@ from tests.acceptance.copies.histories import (
     refused,
     synced,
 )
+from volgraph.translators import Posix
 
 
 @pytest.mark.parametrize("full", [False, True], ids=["after it was seen", "by a full heal"])
@@ -263,6 +265,32 @@ def test_a_folder_that_was_moved_by_hand_has_its_new_place_whatever_changes_the_
     if (other / "d" / "old").exists():
         (other / "d" / "old").chmod(0o755)  # the latest change of all
     assert healed(a, b, full=True) == {f"{new}/x": b"photo", "d/y": b"photo"}
+
+
+@pytest.mark.parametrize("by", ["name", "listing"])
+@pytest.mark.parametrize("new", ["done/job", "done/made by hand/job"])
+@pytest.mark.parametrize("moved", "ab")
+def test_removing_the_old_place_of_a_folder_that_was_moved_by_hand_spares_the_new_one(
+    moved: str, new: str, by: str, a: Path, b: Path
+) -> None:
+    with mirror(a, b) as vol:
+        vol.makedirs("/inbox/job")
+        vol.mkdir("/done")
+        vol.write_bytes("/inbox/job/x", b"photo")
+    one = a if moved == "a" else b
+    (one / new).parent.mkdir(exist_ok=True)
+    (one / "inbox/job").rename(one / new)
+    (one / new / "y").write_bytes(b"new")
+    with volgraph.open_sync(Posix(moved, directory=str(one))) as disk:
+        disk.stat(new)  # from now on the disk finds it by its gfid
+    with mirror(a, b) as vol:
+        if by == "listing":
+            vol.rmtree("/inbox")
+        else:
+            with pytest.raises(FileNotFoundError):
+                vol.write_bytes("/inbox/job/x", b"another one")
+            vol.rmdir("/inbox")
+    assert healed(a, b, full=True) == {f"{new}/x": b"photo", f"{new}/y": b"new"}
 
 
 @pytest.fixture

@@ -432,6 +432,47 @@ def test_a_mirror_of_a_cluster_tells_its_health_while_a_part_of_the_cluster_is_a
     on_simulated_time(test, backend)
 
 
+def test_a_mirror_lists_what_the_rest_of_a_cluster_has_while_a_part_is_away(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async def second_brick() -> None:
+            async with cluster.serving(1):
+                await anyio.sleep(60)
+
+        cluster.specs[b"photos"] = mirror_of(0, 1).replace("cluster/replicate", "cluster/distribute")
+        async with cluster.running(0), anyio.create_task_group() as tasks:
+            tasks.start_soon(second_brick)
+            await anyio.sleep(1)
+            opened = await cluster.saved()
+            async with opened(lambda text: text + LOCAL_COPY) as mirror, cluster.opened() as other:
+                for number in range(8):
+                    await mirror.write_bytes(f"/old {number}", b"1")
+                    await other.write_bytes(f"/new {number}", b"1")
+                await anyio.sleep(120)
+                await mirror.unlink(min(name for name in cluster.names(1) if "old" in name))
+                in_reach = {name for name in cluster.names(0) if "new" in name}
+                assert in_reach
+                assert in_reach <= set(await mirror.listdir("/"))
+
+    on_simulated_time(test, backend)
+
+
+def test_a_heal_in_the_background_says_what_came_back(backend: str, caplog: pytest.LogCaptureFixture) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1), cluster.opened() as other:
+            opened = await cluster.saved()
+            async with opened(lambda text: text + LOCAL_COPY.replace("daemon off", "daemon on")) as mirror:
+                await mirror.write_bytes("/removed", b"1")
+                await anyio.sleep(60)
+                await other.unlink("/removed")
+                await anyio.sleep(60)
+                await mirror.listdir("/")
+                await anyio.sleep(60)
+                assert await other.exists("/removed")
+                assert "both: in /, 'removed' came back: remove again" in caplog.text
+
+    on_simulated_time(test, backend)
+
+
 def test_a_volume_that_shrinks_and_grows_again_is_followed_each_time(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1, 2), cluster.opened() as volume:

@@ -43,7 +43,7 @@ from ..reads.listing import ASIDE, entries_of, inside
 from ..replica_set import ReplicaSet
 from .at_work import AtWork
 from .contents import keep_edits
-from .deadlocks import choose_leaders, homes_of, without_place
+from .deadlocks import choose_leaders, homes_of, way_up, without_place
 from .examining import examine_contents
 from .faults import Faults
 from .healing import (
@@ -638,6 +638,8 @@ class Crawler:
             if remarks and not (result is Result.HEALED and run.is_asked_for):  # no person reads them in a report
                 path = item.path or await path_of_directory(self.afr, gfid) or b"a directory"
                 log.warning("%s has healed %s (%s)", self.afr.name, os.fsdecode(path), "; ".join(remarks))
+        if item.came_back and not run.is_asked_for:
+            await self._log_what_came_back(item)
         item.reason, item.conflicts = reason, conflicts
         run.note(result, item)
         if gfid in run.unhealed and gfid not in run.waiting and healing.may_be_directory:
@@ -665,6 +667,14 @@ class Crawler:
                     where = Gfid((await child.getxattr(call, ROOT_LOC, index)).values[index])
                     with suppress(FileNotFoundError):
                         await child.unlink(call, Loc(parent=where, name=gfid.text.encode()))
+
+    async def _log_what_came_back(self, item: HealItem) -> None:
+        """No person reads the report of a heal in the background."""
+        path = os.fsdecode(item.path or await path_of_directory(self.afr, item.gfid) or b"a directory")
+        names = ", ".join(repr(os.fsdecode(each.path)) for each in item.came_back[:NAMES_IN_MESSAGE])
+        more = len(item.came_back) - NAMES_IN_MESSAGE
+        told = f"{names} and {more:,} more" if more > 0 else names
+        log.warning("%s: in %s, %s came back: remove again what was removed on purpose", self.afr.name, path, told)
 
     def _item(self, healing: Healing) -> HealItem:
         """What is reported of this object. `sources` are the copies that no copy has blamed."""
@@ -810,7 +820,23 @@ class Crawler:
         """Heal one name of a directory while a caller waits; an empty `name` means all of them. It is needed if copies
         have different objects there, or if too few copies have the name. Contents follow in the background. False: it
         cannot be done now. `frees`: the caller is about to change the name."""
-        healing, found = Healing(self.afr, directory, self.afr.copies.own_call()), list[Gfid]()
+        return await self._settle(Run(), directory, name, frees)
+
+    async def settle_place(self, parent: Gfid, directory: Gfid) -> bool:
+        """The same for a directory that copies have at different places. Until it has one place, what a caller removes
+        at the old one would go from the new one, too."""
+        run = Run()
+        changed = await self._settle(run, parent)
+        if directory not in without_place(run):
+            return changed
+        for child in sorted(self.afr.copies.up):
+            for above in reversed(await way_up(self.afr, run, child, directory)):
+                await self._settle(run, above)
+        await self._settle(run, parent)
+        return True
+
+    async def _settle(self, run: Run, directory: Gfid, name: bytes = b"", frees: bool = False) -> bool:
+        healing, found = Healing(self.afr, directory, self.afr.copies.own_call(), run), list[Gfid]()
         try:
             with self._faults.as_errors(directory):
                 await healing.inspect()
@@ -819,7 +845,7 @@ class Crawler:
                     healing.require_all()
                     return await heal_one_name(healing, name, found.append, frees)
         except CameOrWent:
-            return await self.settle(directory, name, frees)
+            return await self._settle(Run(), directory, name, frees)
         except (OSError, NotNow, SplitBrain):
             return False
         finally:

@@ -28,13 +28,17 @@ def without_place(run: Run) -> set[Gfid]:
 
 async def homes_of(afr: ReplicaSet, run: Run, objects: Iterable[tuple[int, Gfid]]) -> set[Gfid]:
     """The directories in which these children have these objects, and all directories above."""
-    call, homes = afr.copies.own_call(), set[Gfid]()
-    for child, above in objects:
-        with suppress(OSError):  # the child does not have it, or the next heal looks again
-            while above != ROOT_GFID:
-                above = (await run.whereabouts.find(afr.children[child], call, above)).parent
-                homes.add(above)
-    return homes
+    return {home for child, gfid in objects for home in await way_up(afr, run, child, gfid)}
+
+
+async def way_up(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> list[Gfid]:
+    """The directory in which the child has the object, and then those above it."""
+    call, way = afr.copies.own_call(), list[Gfid]()
+    with suppress(OSError):  # the child does not have it, or the next heal looks again
+        while gfid != ROOT_GFID:
+            gfid = (await run.whereabouts.find(afr.children[child], call, gfid)).parent
+            way.append(gfid)
+    return way
 
 
 async def choose_leaders(afr: ReplicaSet, run: Run, gfids: Collection[Gfid]) -> bool:

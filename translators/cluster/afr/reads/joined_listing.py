@@ -21,7 +21,7 @@ from ..changelog import Kind
 from ..on_record import OnRecord, missed_by_copies
 from ..replica_set import ReplicaSet
 from .inspecting import ABSENT, copies_of, inspect, look, readable_copies
-from .listing import HIDDEN, entries_of
+from .listing import ASIDE, HIDDEN, entries_of
 from .lookup import lookup
 from .missing_names import owe_names
 
@@ -63,6 +63,8 @@ class JoinedListing:
     """The names that only other copies have. None until the first copy has listed all its names."""
     _asked: dict[int, ReplyFuture[list[Entry]]] = attrs.field(factory=dict)
     """What other copies were asked for while the first one still lists its names."""
+    _so_far: dict[int, list[Entry]] = attrs.field(factory=dict)
+    """What they have listed. A distributed volume of which a brick is away lists the other bricks, and then fails."""
 
     async def page(
         self,
@@ -79,8 +81,8 @@ class JoinedListing:
             self._seen = None
         reply = reply or await self._next(fd, offset, ask)
         while any(entry.name.startswith(HIDDEN) for entry in reply.entries):
-            last = reply.entries[-1].offset
-            reply.entries = [entry for entry in reply.entries if not entry.name.startswith(HIDDEN)]
+            last, hidden = reply.entries[-1].offset, await self._hidden_from(call, fd.gfid)
+            reply.entries = [entry for entry in reply.entries if not entry.name.startswith(hidden)]
             if reply.entries or reply.end:
                 break
             reply = await self._next(fd, last, ask)
@@ -97,6 +99,15 @@ class JoinedListing:
         if not self._others:
             return reply
         return attrs.evolve(reply, end=False) if reply.entries else self.rest(size, offset)
+
+    async def _hidden_from(self, call: Call, gfid: Gfid) -> tuple[bytes, ...]:
+        """How the names begin that this caller does not see. What is set aside on a good copy was put there by the
+        healer of an afr above (pid below zero), which has to find it again."""
+        if call.pid < 0:
+            found = await inspect(self.afr, self.afr.copies.own_call(), gfid)
+            if self.first in found.readable and not found.split:
+                return tuple(each for each in HIDDEN if each != ASIDE)
+        return HIDDEN
 
     async def _next(self, fd: Fd, offset: int, ask: Ask) -> Entries:
         afr = self.afr
@@ -150,7 +161,8 @@ class JoinedListing:
         afr = self.afr
         for child in sorted(afr.copies.up - {self.first} - self._asked.keys()):
             if self._tells_names(child):
-                names = entries_of(afr.children[child], afr.copies.own_call(), gfid)
+                self._so_far[child] = []
+                names = entries_of(afr.children[child], afr.copies.own_call(), gfid, into=self._so_far[child])
                 self._asked[child] = afr.tasks.start(names)
 
     async def _names_of_others(self, call: Call, gfid: Gfid) -> list[Entry]:
@@ -164,9 +176,10 @@ class JoinedListing:
         for child, coming in self._asked.items():
             try:
                 entries = {entry.name: entry for entry in await coming}
-            except OSError:
-                continue  # its names are listed next time, if it answers then
-            lacking = self._seen - entries.keys()
+                lacking = self._seen - entries.keys()
+            except OSError:  # its other names are listed next time, if it answers then
+                listed = self._so_far[child] if child in afr.choice.shared & afr.copies.up else ()
+                entries, lacking = {entry.name: entry for entry in listed}, set()
             if lacking and child in afr.copies.last_readable(gfid):  # a blamed copy is on record already
                 differ[self.first] = min(lacking)
             for name, entry in entries.items():

@@ -3,22 +3,25 @@ name, which costs several times as much."""
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Sequence
 
-from volgraph.graph import Call, Entry, Fd, Gfid, Iatt, Translator, wind
+from volgraph.graph import Answers, Call, Entry, Fd, Gfid, Iatt, Loc, LookedUp, Translator, wind
 
 from ..changelog import Record
+from ..replica_set import ReplicaSet
 from ..verdict import Copy
 from .glancing import alike
 from .inspecting import inspection_of
-from .joined_listing import JoinedListing
+from .joined_listing import DIRECTORY, JoinedListing
 
 
 async def compare_listed(
     listing: JoinedListing, call: Call, fd: Fd, size: int, offset: int, entries: Sequence[Entry]
 ) -> None:
     """Compare a part of a listing with what the other copies list. An entry whose good copies are not alike loses its
-    attributes: a person has edited a copy, and a lookup finds out what that means.
+    attributes: a person has edited a copy, and a lookup finds out what that means. So does a directory that another
+    good copy does not list here: a person may have moved it.
 
     So far this holds of local copies. Others are asked only about objects of which it is not known which copies are
     good. It is known from now on, if every child that is up has the object at this name, and all are alike. `call`
@@ -46,6 +49,9 @@ async def compare_listed(
             continue
         if outcome.value.end and not offset:
             listing.has_heard(copies.index[outcome.child], outcome.value.entries)
+        if copies.index[outcome.child] in copies.last_readable(fd.gfid):
+            names = {other.name for other in outcome.value.entries}
+            await _doubt_directories(afr, outcome.child, fd.gfid, [each for each in entries if each.name not in names])
         for other in outcome.value.entries:
             entry = by_name.get(other.name)
             if entry is not None and entry.iatt is not None and other.iatt is not None:
@@ -62,3 +68,14 @@ async def compare_listed(
             inspection = inspection_of(afr, gfid, generation, moment, told)
             if inspection.readable == up:
                 copies.inodes[gfid].learn(inspection)
+
+
+async def _doubt_directories(afr: ReplicaSet, child: Translator, parent: Gfid, entries: Sequence[Entry]) -> None:
+    """Take the attributes from the directories that the child lacks. It may only list them in another part."""
+    directories, answers = [entry for entry in entries if entry.kind == DIRECTORY], Answers[LookedUp]()
+    for entry in directories:
+        answers.wind((child,), Translator.lookup, afr.copies.own_call(), Loc(parent=parent, name=entry.name))
+    outcomes = await afr.laggards.gather(answers, afr.copies.up) if directories else ()
+    for entry, outcome in zip(directories, outcomes, strict=True):
+        if outcome.errno == errno.ENOENT:
+            entry.iatt = None

@@ -88,9 +88,11 @@ async def lookup(
         record_lacking(afr, await inspect(afr, call, loc.parent), loc, outcomes, list(found))
     unsettled = difference or moved or not afr.copies.quorum.met(found)
     if loc.named and unsettled and not settled:
-        # A directory that was moved has a second name in the same parent. So all names there are settled (b"").
-        name = b"" if moved and iatts[0].is_dir else loc.name
-        if await afr.healer.settle(loc.parent, name):
+        if moved and iatts[0].is_dir:
+            changed = await afr.healer.settle_place(loc.parent, iatts[0].gfid)
+        else:
+            changed = await afr.healer.settle(loc.parent, loc.name)
+        if changed:
             return await lookup(afr, call, loc, settled=True)
     if difference:
         raise CopiesDiffer(f"{afr.name}: {difference}")

@@ -72,7 +72,7 @@ async def was_moved_by_hand(
     if len(iatts) != 1 or not absent:
         return False
     [(gfid, iatt)] = iatts.items()
-    in_same_directory = iatt.is_dir
+    in_same_directory = iatt.is_dir and not absent.isdisjoint(afr.copies.unfilled)
     if any(copy.record.pending[child][Kind.ENTRY] for copy in parent.copies.values() for child in absent):
         missed = await missed_by_copies(afr, afr.copies.own_call(), loc.parent)
         absent -= {child for parts in missed.values() for child, stood in parts.items() if stood.gfid == gfid}
@@ -83,7 +83,8 @@ async def was_moved_by_hand(
         in_same_directory = in_same_directory or bool(absent & told)
     if not absent:
         return False
-    if not await (_stands_beside(afr, gfid, loc, absent) if in_same_directory else _lives_on(afr, gfid, absent)):
+    is_beside = (iatt.is_dir or in_same_directory) and await _stands_beside(afr, gfid, loc, absent)
+    if not is_beside and (in_same_directory or not await _lives_on(afr, gfid, absent)):
         return False
     if iatt.size > QUICK_BYTES_MAX and iatt.is_file and iatt.nlink == 1:
         if disagree(await look_surely(afr, afr.copies.own_call(), loc, None, outcomes)):  # else a client has moved it
