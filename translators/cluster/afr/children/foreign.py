@@ -27,7 +27,7 @@ PREFIX, IDS, COPIES = "trusted.afr.", ".volgraph-id", ".copies.volgraph-id"
 NO_IDS = (
     COPIES,
     *(f".{note}{IDS}" for note in ("compared", "filling", "wanted", "history", "replaced", "used", "versions")),
-    f".farewells{IDS}",
+    *(f".{note}{IDS}" for note in ("farewells", "without")),
 )
 """Keys with these endings hold something else."""
 POOL_PREFIX = "trusted.volgraph.disk."
