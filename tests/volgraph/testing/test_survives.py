@@ -109,6 +109,30 @@ def test_a_program_that_does_not_look_how_much_was_written_is_caught_by_a_full_d
     assert "write a, 2 bytes at 0, then the disk is full" in error.story
 
 
+@pytest.mark.parametrize("renames_first", [False, True])
+def test_a_rename_on_ext4_does_not_save_what_a_failed_fsync_has_lost(renames_first):
+    def recipe(path, text):
+        with open(f"{path}.new", "wb", buffering=0) as file:
+            file.write(text.encode())
+            if renames_first:
+                os.replace(file.name, path)
+            try:
+                os.fsync(file)
+            except OSError:
+                os.fsync(file)
+        if not renames_first:
+            os.replace(file.name, path)
+        programs.fsync(path.parent)
+
+    def check(folder, promised):
+        assert len(promised) < 2 or b"\0" not in (folder / "settings").read_bytes()
+
+    error = broken(recipes.saving(recipe), check, disk="ext4")
+
+    assert "the fsync that failed was to save it" in error.story
+    assert "ext4 does not" not in broken(recipes.saving(recipe), check, replay=error.replay).story
+
+
 def test_a_cache_needs_no_fsync_of_its_folder_but_a_new_file():
     def work(folder, **options):
         cache = programs.Cache(folder, **options)

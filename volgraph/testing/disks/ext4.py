@@ -17,6 +17,8 @@ class Ext4Log(Log):
     - a later one is kept only with all earlier ones, also of other files;
     - an fsync of a file also saves all of them up to the last change of that file;
     - a file that replaces another by a rename has its data on the disk before its new name (`auto_da_alloc`).
+
+    A rename does not wait for data that a failed fsync was to save: Linux takes them for written, on ext4 too.
     """
 
     def add(self, changes: dict[Key, Any]) -> None:
@@ -30,7 +32,12 @@ class Ext4Log(Log):
         if self._in_journal(number):
             self.effects[number].needs.update(islice(filter(self._in_journal, reversed(range(number))), 1))
         for thing in replacing:
-            self.effects[number].needs.update(self._about[thing])
+            self.effects[number].needs.update(set(self._about[thing]) - self.forgotten)
+
+    def sync_failed(self, thing: int) -> None:
+        super().sync_failed(thing)
+        for effect in self.effects:
+            effect.needs -= self.forgotten
 
     def sync(self, thing: int, data_only: bool = False) -> None:
         super().sync(thing, data_only)
