@@ -221,6 +221,43 @@ def test_a_loss_that_only_ext4_rules_out_is_told_as_such():
 # --- what it promises -------------------------------------------------------------------------------------------------
 
 
+class Note:
+    """Equal only to itself."""
+
+    def __init__(self, text):
+        self.text = text
+
+
+@pytest.mark.parametrize("token", [object(), Note("1")], ids=["sentinel", "object"])
+def test_a_promise_that_is_equal_only_to_itself_reaches_the_check(token):
+    def work(folder):
+        save(folder)
+        saved = [token]
+        yield token
+        yield saved
+        saved.clear()
+
+    def check(folder, promised):
+        if promised == [token, [token]]:
+            assert (folder / "a").exists()
+
+    assert broken(work, check).replay == "power 2 without 1"
+
+
+def test_an_object_that_changes_after_its_promise_reaches_the_check_as_it_was_with_a_warning():
+    def work(folder):
+        save(folder)
+        note = Note("then")
+        yield note
+        note.text = "later"
+
+    seen = []
+    with pytest.warns(UserWarning, match="changes a Note after it has promised it"):
+        survives(work, lambda folder, promised: seen.extend(promised), replay="kill 2")
+
+    assert [note.text for note in seen] == ["then"]
+
+
 def test_a_replay_shows_the_same_again():
     work, check = programs.journal(without="fsync of the new file")
     first = broken(work, check)
@@ -399,6 +436,10 @@ async def wait(*_):
     pass
 
 
+async def wait_and_promise(folder):
+    yield
+
+
 @pytest.mark.parametrize(
     ("work", "check", "options", "error", "told"),
     [
@@ -410,6 +451,9 @@ async def wait(*_):
         (save, nothing, {"most": 0}, ValueError, "most=0 would try nothing: choose 1 or more"),
         (lambda folder: None, nothing, {}, ValueError, "work() has written nothing below the folder"),
         (wait, nothing, {}, TypeError, "work() is async: call asyncio.run() in it"),
+        (wait_and_promise, nothing, {}, TypeError, "work() is async: make it a plain `def` that runs each step by"),
+        (save, wait, {}, TypeError, "check() is async: call asyncio.run() in it"),
+        (lambda folder: [threading.Lock()], nothing, {}, TypeError, "lock' object): promise plain data, such as"),
         (save, lambda *_: False, {}, TypeError, "check() must raise an error, such as by `assert`; it returned False"),
         (lambda folder: survives(save, nothing), nothing, {}, RuntimeError, "survives() is running already"),
     ],

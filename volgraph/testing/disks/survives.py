@@ -14,8 +14,7 @@ import threading
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import chdir, contextmanager, nullcontext
-from copy import deepcopy
-from inspect import isawaitable
+from inspect import isasyncgen, isawaitable
 from itertools import islice
 from pathlib import Path
 from types import GeneratorType
@@ -31,6 +30,7 @@ from .folder import contents_of_folder, contents_of_image, differences
 from .losses import Loss, is_legal, losses, read
 from .model import ROOT, Born, Image, Log
 from .posix import PosixLog
+from .promise import Promise
 from .rebuild import rebuild
 from .stand_ins import standing_in
 from .story import Run, replay_of, told
@@ -180,6 +180,7 @@ class _Trial:
         log = self.kind(Image({ROOT: Born(st.st_mode, (st.st_uid, st.st_gid))}))
         refusal = Refusal(number, REFUSALS[refused]) if refused else None
         run = Run(log, (refused, number) if refused else ())
+        promises: list[tuple[int, Promise]] = []
         most = 10 * number + 1000 if refused else sys.maxsize
         with (
             self.watch.following(self.folder, log, {st.st_ino: ROOT}, refusal, most),
@@ -189,7 +190,7 @@ class _Trial:
             run.calls = self.watch.calls
             try:
                 for promise in _promises(self.work(Path(self.folder))):
-                    run.promises.append((log.calls, deepcopy(promise)))
+                    promises.append((log.calls, Promise(promise)))
             except GoesOnForever:
                 run.end = "tries again for ever"
             except (Exception, SystemExit) as error:
@@ -197,6 +198,7 @@ class _Trial:
                     raise
                 run.end = f"ends with {type(error).__name__}: {error}"
         self._compare(run)
+        run.promises = [(calls, promise.value()) for calls, promise in promises]
         return run
 
     def _compare(self, run: Run) -> None:
@@ -290,6 +292,8 @@ class _Trial:
                 if isinstance(error, (Exception, SystemExit)) or type(error).__name__ == "Failed":
                     return error
                 raise
+        if isawaitable(answer) or isasyncgen(answer):
+            raise TypeError("check() is async: call asyncio.run() in it")
         if answer is not None:
             raise TypeError(f"check() must raise an error, such as by `assert`; it returned {answer!r}")
         return None
@@ -324,6 +328,11 @@ def _promises(answer: Any) -> Iterator[Any]:
     __tracebackhide__ = True
     if isinstance(answer, GeneratorType):
         yield from answer
+    elif isasyncgen(answer):
+        raise TypeError(
+            "work() is async: make it a plain `def` that runs each step by asyncio.run(), or by the run() of one"
+            " asyncio.Runner, and yields between the steps"
+        )
     elif isawaitable(answer):
         raise TypeError("work() is async: call asyncio.run() in it")
     else:
