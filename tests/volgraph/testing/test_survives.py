@@ -133,6 +133,12 @@ def test_a_rename_on_ext4_does_not_save_what_a_failed_fsync_has_lost(renames_fir
     assert "ext4 does not" not in broken(recipes.saving(recipe), check, replay=error.replay).story
 
 
+def test_an_fsync_that_fails_after_the_rename_comes_too_late():
+    story = broken(recipes.saving(recipes.rename_and_fsync_the_file), recipes.is_whole, disk="ext4").story
+
+    assert "write a new file, and rename it only after its fsync" in story
+
+
 def test_a_cache_needs_no_fsync_of_its_folder_but_a_new_file():
     def work(folder, **options):
         cache = programs.Cache(folder, **options)

@@ -116,7 +116,9 @@ def _advice(run: Run, loss: Loss) -> list[str]:
     names_are_lost = False
     for number in range(1, loss.calls + 1):
         lost = _effects(run, number) & loss.lost
-        if lost & run.log.forgotten:
+        if lost & run.log.forgotten and run.end:
+            how = "the fsync that failed was to save it: write a new file, and rename it only after its fsync"
+        elif lost & run.log.forgotten:
             how = "the fsync that failed was to save it, and no later one does: write it again, or end the program"
         elif early := _fsync_in_vain(run, number):
             how = f"call flush() before the fsync in call {early}, which had nothing to save"
