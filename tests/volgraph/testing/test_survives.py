@@ -14,6 +14,7 @@ from contextlib import nullcontext
 from os import fsync
 from pathlib import Path
 
+import numpy
 import pandas
 import pytest
 
@@ -198,6 +199,20 @@ def test_a_table_is_followed_through_an_open_file_and_the_line_is_that_of_the_pr
             survives(work, check)
         lines = re.findall(r"^ +\d .* (\S+:\d+)$", str(caught.value), re.MULTILINE)
         assert {line.partition(":")[0] for line in lines} == {"test_survives.py"}
+
+
+def test_a_library_that_writes_past_an_open_file_is_followed_through_a_buffer():
+    def work(folder):
+        with open(folder / "a", "wb") as file:
+            numpy.save(file, numpy.arange(9))
+
+    def as_told(folder):
+        numpy.save(buffer := io.BytesIO(), numpy.arange(9))
+        (folder / "a").write_bytes(buffer.getvalue())
+
+    with pytest.raises(ValueError, match=r"as numpy\.save does, give it an io\.BytesIO"):
+        survives(work, nothing)
+    assert survives(as_told, nothing).calls == 2
 
 
 def test_the_table_of_recipes_says_what_survives_finds():

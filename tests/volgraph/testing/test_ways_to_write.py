@@ -74,6 +74,20 @@ def test_after_each_call_a_killed_process_leaves_what_the_log_says(way, tmp_path
     assert last > 2
 
 
+def times_alone(folder):
+    (folder / "a").write_bytes(b"")
+    (folder / "a").write_bytes(b"1")
+    with open(folder / "a", "r+b") as file:
+        os.posix_fallocate(file.fileno(), 0, 1)
+    os.utime(folder / "a", ns=(5, 7))
+    assert (folder / "a").stat().st_mtime_ns == 7
+
+
+@pytest.mark.parametrize("way", [*ways.FOLLOWED, times_alone], ids=lambda way: way.__name__)
+def test_a_change_that_is_followed_is_not_taken_for_an_unseen_one(way):
+    assert survives(way, lambda folder, promised: None, replay="kill 1").calls > 1
+
+
 @pytest.mark.parametrize("way", ways.NOTICED, ids=lambda way: way.__name__)
 def test_a_change_past_the_functions_of_python_is_noticed(way):
     with pytest.raises(

@@ -237,4 +237,43 @@ def a_raw_file(folder):
         file.write(b"1")
 
 
-NOTICED = (memory_maps, sqlite, a_child_process, a_raw_file)
+def the_same_bytes_again(folder):
+    (folder / "a").write_bytes(b"1")
+    a_raw_file(folder)
+
+
+def a_memory_map_that_ends_as_it_began(folder):
+    (folder / "a").write_bytes(b"1")
+    with open(folder / "a", "r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
+        memory[:] = b"2"
+        memory[:] = b"1"
+
+
+def a_child_that_replaces_a_file_by_its_like(folder):
+    (folder / "a").write_bytes(b"1")
+    subprocess.run(["sh", "-c", "cp -p a new && mv new a"], cwd=folder, check=True)
+
+
+def hidden_by(later):
+    def way(folder):
+        the_same_bytes_again(folder)
+        later(folder / "a")
+
+    way.__name__ = f"hidden_by_{later.__name__}"
+    return way
+
+
+def a_write(path):
+    path.write_bytes(b"2")
+
+
+def a_rename(path):
+    path.with_name("new").write_bytes(b"2")
+    path.with_name("new").replace(path)
+
+
+NOTICED = (
+    *(memory_maps, sqlite, a_child_process, a_raw_file),
+    *(the_same_bytes_again, a_memory_map_that_ends_as_it_began, a_child_that_replaces_a_file_by_its_like),
+    *map(hidden_by, (a_write, a_rename, Path.touch, Path.unlink)),
+)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from traceback import walk_stack
 from typing import Any, NamedTuple, TypeAlias
 
@@ -15,6 +16,7 @@ import attrs
 
 from ..blamed import innermost
 from .model import Log
+from .stamps import Stamps
 
 Place: TypeAlias = tuple[int, bytes]
 """The directory that has a name, and the name."""
@@ -23,7 +25,7 @@ WATCHED = (
     *("open", "mkdir", "mkfifo", "mknod", "symlink", "link", "unlink", "remove", "rmdir", "rename", "replace"),
     *("write", "pwrite", "writev", "pwritev", "truncate", "ftruncate", "posix_fallocate"),
     *("sendfile", "copy_file_range", "splice"),
-    *("chmod", "fchmod", "setxattr", "removexattr"),
+    *("chmod", "fchmod", "setxattr", "removexattr", "utime"),
     *("fsync", "fdatasync", "sync"),
 )
 """The functions of `os` that are followed."""
@@ -68,6 +70,9 @@ class WatchedFolder:
         self._most = 0
         self.log: Log
         self.calls: list[Call] = []
+        self._stamps = Stamps(self._real["utime"])
+        self.unseen: set[str] = set()
+        """The files that were changed past the functions that are followed."""
 
     @contextmanager
     def following(
@@ -77,6 +82,7 @@ class WatchedFolder:
         self._device = os.stat(folder).st_dev
         self._refusal, self._is_full, self._most = refusal, False, most
         self.log, self.calls, self._places = log, [], {}
+        self._stamps, self.unseen = Stamps(self._real["utime"]), set()
         self._objects = objects
         try:
             yield
@@ -102,6 +108,25 @@ class WatchedFolder:
                 self.log.calls -= 1
                 self.calls.pop()
                 raise
+
+    @contextmanager
+    def _touching(self, path: Any, dir_fd: int | None = None, as_it_is: bool = False) -> Iterator[None]:
+        """Around a real call that may give a file a new time, which would hide an unseen change before it."""
+        st = found(path, dir_fd, follow_symlinks=True)
+        thing = self._known(st) if st and stat.S_ISREG(st.st_mode) else None
+        if thing is None:
+            yield
+            return
+        with self._lock:
+            self.look_at(self._said(thing), found(path, dir_fd, follow_symlinks=True))
+            yield
+            with suppress(OSError):  # another process has removed the file
+                self._stamps.stamp(path, dir_fd, as_it_is)
+
+    def look_at(self, name: str, st: os.stat_result | None) -> None:
+        """Note the file if it was made or changed unseen. A file without a name is nothing after a crash."""
+        if st and stat.S_ISREG(st.st_mode) and st.st_nlink and not self._stamps.has(st):
+            self.unseen.add(name)
 
     def _error(self, number: int, room: bool) -> int:
         refusal = self._refusal

@@ -206,14 +206,18 @@ class _Trial:
         __tracebackhide__ = True
         with self._undisturbed():
             there = contents_of_folder(self.folder)
-        strange = differences(contents_of_image(run.log.image(range(len(run.log.effects)))), there)
+            for path in there:
+                self.watch.look_at(path, os.lstat(os.path.join(self.folder, path)))
+        expected = contents_of_image(run.log.image(range(len(run.log.effects))))
+        strange = differences(expected, there) or sorted(self.watch.unseen)
         if strange:
             names = ", ".join(strange[:5]) + " and others" * (len(strange) > 5)
             error = ValueError(
                 f"{names}: changed past Python's file functions, by sqlite3, mmap, a child process, io.FileIO or a"
                 " library in C. survives() cannot know what a loss of power does to such a file. Give the library an"
-                ' open file: `with open(folder / "t.parquet", "wb") as file: table.to_parquet(file)`. If it takes none,'
-                " keep its files out of the folder, and test the rest"
+                ' open file: `with open(folder / "t.parquet", "wb") as file: table.to_parquet(file)`. If it writes past'
+                " an open file too, as numpy.save does, give it an io.BytesIO, and write the bytes of that to the file"
+                " yourself. If it takes neither, keep its files out of the folder, and test the rest"
             )
             if self._goes_on():
                 error.add_note("survives: or a thread that work() has left behind is still writing")

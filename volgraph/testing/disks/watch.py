@@ -43,11 +43,15 @@ class Watch(WatchedFolder):
             with self._change(f"create {self._path(at)}", at[0], path, room=True):
                 fd = real()
                 self._made(at, os.fstat(fd))
+                self._stamps.stamp(fd)
             return fd
         thing = self._known(st)
-        if thing is None or not flags & os.O_TRUNC or not st.st_size or flags & os.O_EXCL:
+        if thing is None or not flags & os.O_TRUNC or flags & os.O_EXCL:
             return real()
-        with self._change(f"empty {self._said(thing)}", thing, path):
+        if not st.st_size:
+            with self._touching(path, dir_fd):
+                return real()
+        with self._change(f"empty {self._said(thing)}", thing, path), self._touching(path, dir_fd):
             fd = real()
             self.log.add({("size", thing): 0})
         return fd
@@ -58,6 +62,7 @@ class Watch(WatchedFolder):
             st = os.fstat(fd)
             thing = self._objects[st.st_ino] = self.log.born(Born(st.st_mode, (st.st_uid, st.st_gid)))
             self._places[thing] = directory, b"(no name)"
+            self._stamps.stamp(fd)
         return fd
 
     def open_file(
@@ -96,7 +101,10 @@ class Watch(WatchedFolder):
             return
         with self._change(f"{call} {self._path(at)}", at[0], path, room=True):
             real()
-            self._made(at, os.stat(path, dir_fd=dir_fd, follow_symlinks=False), target)
+            st = os.stat(path, dir_fd=dir_fd, follow_symlinks=False)
+            self._made(at, st, target)
+            if stat.S_ISREG(st.st_mode):
+                self._stamps.stamp(path, dir_fd)
 
     def _made(self, at: Place, st: os.stat_result, target: bytes = b"") -> None:
         thing = self.log.born(Born(st.st_mode, (st.st_uid, st.st_gid), target, st.st_rdev))
@@ -143,6 +151,8 @@ class Watch(WatchedFolder):
         with self._change(f"rename {self._path(one)} -> {self._path(other)}", other[0], dst):
             old, new = found(src, src_dir_fd), found(dst, dst_dir_fd)
             real()
+            self.look_at(self._path(other), old)
+            self.look_at(self._path(other), new)
             thing = old and self._known(old)
             if old and thing is not None and (new is None or new.st_ino != old.st_ino):  # else rename(2) does nothing
                 self.log.add({("name", *one): None, ("name", *other): thing})
@@ -178,6 +188,7 @@ class Watch(WatchedFolder):
             st = found(path, dir_fd)
             self._real[call](path, dir_fd=dir_fd)
             if self.log.named(("name", *at)) is not None:
+                self.look_at(self._path(at), st)
                 self.log.add({("name", *at): None})
             self._gone(st)
 
@@ -213,7 +224,7 @@ class Watch(WatchedFolder):
             if fills_up:
                 data = data[: len(data) // 2]  # that much has room, and only the next call fails
             what = f"write {self._said(thing)}, {_bytes(len(data))} at {at}{', then the disk is full' * fills_up}"
-            with self._change(what, thing, room=not fills_up):
+            with self._change(what, thing, room=not fills_up), self._touching(fd):
                 count = self._real[call](fd, data, *offset)
                 if at + count > size:
                     self.log.add({("size", thing): at + count})
@@ -224,23 +235,24 @@ class Watch(WatchedFolder):
 
     def truncate(self, path: Any, length: int) -> None:
         thing = self._at(path)
-        self._resize(thing, length, partial(self._real["truncate"], path, length))
+        self._resize(path, thing, length, partial(self._real["truncate"], path, length))
 
     def ftruncate(self, fd: int, length: int) -> None:
-        self._resize(self._of(fd), length, partial(self._real["ftruncate"], fd, length))
+        self._resize(fd, self._of(fd), length, partial(self._real["ftruncate"], fd, length))
 
     def posix_fallocate(self, fd: int, offset: int, length: int) -> None:
         """Counted only if the file grows."""
         thing = self._of(fd) if os.fstat(fd).st_size < offset + length else None
-        self._resize(thing, offset + length, partial(self._real["posix_fallocate"], fd, offset, length), room=True)
+        self._resize(fd, thing, offset + length, partial(self._real["posix_fallocate"], fd, offset, length), room=True)
 
-    def _resize(self, thing: int | None, length: int, real: Callable[[], None], room: bool = False) -> None:
-        if thing is None:
-            real()
-            return
-        with self._change(f"truncate {self._said(thing)} to {_bytes(length)}", thing, room=room):
-            real()
-            self.log.add({("size", thing): length})
+    def _resize(self, path: Any, thing: int | None, length: int, real: Callable[[], None], room: bool = False) -> None:
+        with self._touching(path):
+            if thing is None:
+                real()
+                return
+            with self._change(f"truncate {self._said(thing)} to {_bytes(length)}", thing, room=room):
+                real()
+                self.log.add({("size", thing): length})
 
     # A copy inside the kernel is a read and a write here: so the log learns the bytes.
 
@@ -292,6 +304,11 @@ class Watch(WatchedFolder):
             real()
             kind = stat.S_IFMT(self.log.base.objects[thing].mode)
             self.log.add({("attribute", thing, "mode"): kind | mode & 0o7777})
+
+    def utime(self, path: Any, *times: Any, dir_fd: int | None = None, **more: Any) -> None:
+        """No numbered call, as a loss of power gives every file a new time."""
+        with self._touching(path, dir_fd, as_it_is=True):
+            self._real["utime"](path, *times, dir_fd=dir_fd, **more)
 
     def setxattr(self, path: Any, attribute: Any, value: Any, flags: int = 0, *, follow_symlinks: bool = True) -> None:
         real = partial(self._real["setxattr"], path, attribute, value, flags, follow_symlinks=follow_symlinks)
