@@ -4,9 +4,11 @@ import errno
 import io
 import itertools
 import logging
+import mmap
 import os
 import re
 import shutil
+import subprocess
 import sys
 import tempfile
 import threading
@@ -411,6 +413,56 @@ def test_a_later_write_needs_an_fsync_of_its_own():
     assert "to keep call 5: fsync a after it" in broken(work, check).story
 
 
+def writing(write):
+    """`work` and `check` of a program that has `write` put b"text" on the disk."""
+
+    def work(folder):
+        with open(folder / "a", "w+b", buffering=0) as file:
+            programs.fsync(folder)
+            write(file)
+
+    def check(folder, promised):
+        assert not promised or (folder / "a").read_bytes() == b"text"
+
+    return work, check
+
+
+def write_whole(file, data, offset, flags):
+    if os.pwritev(file.fileno(), [data], offset, flags) < len(data):
+        raise OSError("the disk is full")
+
+
+@pytest.mark.parametrize("flag", [os.RWF_DSYNC, os.RWF_SYNC])
+@pytest.mark.parametrize(("offset", "more"), [(2, 0), (-1, 0), (0, os.RWF_APPEND)])
+def test_a_write_that_syncs_saves_its_own_bytes_and_no_others(flag, offset, more):
+    def write(file, first=flag):
+        write_whole(file, b"te", -1, first)
+        write_whole(file, b"xt", offset, flag | more)
+
+    survives(*writing(write))
+
+    assert broken(*writing(lambda file: write(file, first=0))).replay == "power 4 without 3:data"
+
+
+def flush_a_map(file):
+    with mmap.mmap(file.fileno(), 0) as memory:
+        memory.flush()
+
+
+@pytest.mark.parametrize(
+    ("sync", "told"),
+    [
+        (flush_a_map, ["mmap.flush()"]),
+        (lambda file: subprocess.run(["sync", file.name], check=True), ["a child process"]),
+        (lambda file: None, []),
+    ],
+)
+def test_a_sync_that_is_not_seen_is_named(sync, told):
+    story = broken(*writing(lambda file: (file.write(b"text"), sync(file)))).story
+
+    assert re.findall("does not see a sync by (.*): ", story) == told
+
+
 def test_errors_that_a_failing_call_causes_elsewhere_are_not_printed(capfd):
     def work(folder):
         handler = logging.FileHandler(folder / "log")
@@ -503,7 +555,7 @@ def stood_in():
     """All that is replaced while a program runs."""
     methods = [method for kind in vars(tempfile).values() if isinstance(kind, type) for method in vars(kind).values()]
     return (
-        *(open, io.open, fsync, *(getattr(os, name, None) for name in WATCHED)),
+        *(open, io.open, mmap.mmap, fsync, *(getattr(os, name, None) for name in WATCHED)),
         *(getattr(method, "__defaults__", None) for method in methods),
         *(set(os.supports_dir_fd), set(os.supports_fd), set(os.supports_follow_symlinks)),
         *(sys.unraisablehook, threading.excepthook, logging.raiseExceptions, os.getcwd()),

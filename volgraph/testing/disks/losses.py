@@ -26,6 +26,11 @@ class Loss:
     half: bool = False
     """Half of the last write did."""
 
+    @property
+    def loses(self) -> bool:
+        """Less is left than if the program is only killed."""
+        return bool(self.lost or self.half)
+
     def image(self, log: Log) -> Image:
         kept = set(range(log.made(self.calls))) - self.lost
         if not self.half:

@@ -206,12 +206,19 @@ class Log:
             kept = {n for n in kept if any(k[0] in ("size", "data") for k in self.effects[n].changes)}
         self.syncs.append((self.calls, kept))
 
+    def sync_write(self, thing: int) -> None:
+        """This call is a write with O_DSYNC or its like, which saves its own data and not those of earlier writes."""
+        self.sync(thing)
+        self.syncs[-1][1].difference_update(n for n in self._data(thing) if self.effects[n].call < self.calls)
+
     def sync_all(self) -> None:
         self.syncs.append((self.calls, set(range(len(self.effects))) - self.forgotten))
 
     def sync_failed(self, thing: int) -> None:
-        data = {n for n in self._about[thing] if any(key[0] == "data" for key in self.effects[n].changes)}
-        self.forgotten |= data - self.pinned(self.calls)
+        self.forgotten |= self._data(thing) - self.pinned(self.calls)
+
+    def _data(self, thing: int) -> set[int]:
+        return {n for n in self._about[thing] if any(key[0] == "data" for key in self.effects[n].changes)}
 
     def sync_database(self) -> None:
         last = self._last.get(("database",))

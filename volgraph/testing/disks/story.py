@@ -32,6 +32,8 @@ class Run:
     """Each with the number of calls before it."""
     end: str = ""
     """How the program ended, if not by itself."""
+    unseen_syncs: set[str] = attrs.field(factory=set)
+    """The means that it has used by which it may have synced, such as "a child process"."""
 
     def promised(self, calls: int) -> list[Any]:
         return [promise for before, promise in self.promises if before <= calls]
@@ -51,6 +53,9 @@ def told(run: Run, loss: Loss, error: BaseException, ext4_keeps_it: bool) -> str
         f"a new start found: {'; '.join(there[:10]) or 'nothing'}{'; ...' * (len(there) > 10)}",
         *_advice(run, loss),
     ]
+    if run.unseen_syncs and loss.loses:
+        means = " or ".join(sorted(run.unseen_syncs))
+        lines.append(f"survives() does not see a sync by {means}: if the program relies on one, call os.fsync(), too")
     if ext4_keeps_it:
         lines.append("POSIX allows this loss, ext4 does not: survives(..., disk='ext4') tries what ext4 may lose")
     return "\n".join(lines)
@@ -63,7 +68,7 @@ def _when(run: Run, loss: Loss) -> str:
         words.append(f"call {number} fails" if kind == "fail" else f"the disk is full from call {number} on")
         if run.end:
             words.append(f"the program {run.end}")
-    if loss.lost or loss.half:
+    if loss.loses:
         words.append(f"the power goes after call {loss.calls}")
     elif not run.refusal:
         words.append(f"the program is killed after call {loss.calls}")
@@ -110,7 +115,7 @@ def _fate(run: Run, loss: Loss, number: int, durable: set[int]) -> str:
 
 def _advice(run: Run, loss: Loss) -> list[str]:
     """What would have kept the lost calls, or the file whole."""
-    if not (loss.lost or loss.half or run.refusal) and _writes_in_place(run, loss.calls):
+    if not (loss.loses or run.refusal) and _writes_in_place(run, loss.calls):
         return ["to keep the file whole: write a new file, then rename it over the old one"]
     lines: dict[str, list[str]] = {}
     names_are_lost = False

@@ -34,6 +34,7 @@ from .promise import Promise
 from .rebuild import rebuild
 from .stand_ins import standing_in
 from .story import Run, replay_of, told
+from .unseen_syncs import UnseenSyncs
 from .watch import Watch
 
 Work: TypeAlias = Callable[[Path], Any]
@@ -101,13 +102,14 @@ def survives(
         raise ValueError(f"most={most} would try nothing: choose 1 or more")
     if not _only_one.acquire(blocking=False):
         raise RuntimeError("survives() is running already: it watches the whole process, so run one after the other")
-    watch = Watch()
+    watch, syncs = Watch(), UnseenSyncs()
     try:
         with (
             tempfile.TemporaryDirectory(prefix="survives-", dir=_quick(), ignore_cleanup_errors=True) as above,
-            standing_in(watch.stand_ins()),
+            standing_in(watch.stand_ins() | syncs.stand_ins()),
         ):
-            trial = _Trial(work, check, watch, os.path.join(os.path.realpath(above), "folder"), LOGS[disk], most)
+            folder = os.path.join(os.path.realpath(above), "folder")
+            trial = _Trial(work, check, watch, syncs, folder, LOGS[disk], most)
             if replay:
                 return trial.again(replay)
             survived = trial.all(random.Random(seed))
@@ -131,6 +133,7 @@ class _Trial:
     work: Work
     check: Check
     watch: Watch
+    syncs: UnseenSyncs
     folder: str
     kind: type[Log]
     most: int
@@ -184,6 +187,7 @@ class _Trial:
         most = 10 * number + 1000 if refused else sys.maxsize
         with (
             self.watch.following(self.folder, log, {st.st_ino: ROOT}, refusal, most),
+            self.syncs.noted_in(run.unseen_syncs),
             _errors_expected() if refused else nullcontext(),
             chdir(os.getcwd()),  # back to it at the end
         ):

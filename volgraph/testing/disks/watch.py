@@ -15,6 +15,10 @@ from .model import ROOT, Born
 from .stand_ins import Function
 from .watched_open import watched_open
 
+# Not every build of Python has these flags of `os.pwritev`.
+RWF_SYNCS = getattr(os, "RWF_DSYNC", 0) | getattr(os, "RWF_SYNC", 0)
+RWF_APPEND = getattr(os, "RWF_APPEND", 0)
+
 
 class Watch(WatchedFolder):
     """Has functions of `os` under their names, and `open`. What they do below the folder is a numbered call in `log`.
@@ -209,9 +213,18 @@ class Watch(WatchedFolder):
         return self._write("write", fd, b"".join(buffers))
 
     def pwritev(self, fd: int, buffers: Any, offset: int, flags: int = 0) -> int:
-        return self._write("pwrite", fd, b"".join(buffers), offset)
+        if self._of(fd) is None:
+            count: int = self._real["pwritev"](fd, buffers, offset, flags)
+            return count
+        data, syncs = b"".join(buffers), bool(flags & RWF_SYNCS)
+        with self._lock:
+            if offset == -1:  # the position of the file, which moves on
+                if flags & RWF_APPEND:
+                    os.lseek(fd, 0, os.SEEK_END)
+                return self._write("write", fd, data, syncs=syncs)
+            return self._write("pwrite", fd, data, os.fstat(fd).st_size if flags & RWF_APPEND else offset, syncs=syncs)
 
-    def _write(self, call: str, fd: int, data: Any, *offset: int) -> int:
+    def _write(self, call: str, fd: int, data: Any, *offset: int, syncs: bool = False) -> int:
         thing = self._of(fd)
         count: int
         if thing is None or not len(data):
@@ -229,8 +242,8 @@ class Watch(WatchedFolder):
                 if at + count > size:
                     self.log.add({("size", thing): at + count})
                 self.log.add({("data", thing, at): data[:count]})
-                if flags & os.O_DSYNC:
-                    self.log.sync(thing)
+                if syncs or flags & os.O_DSYNC:
+                    self.log.sync_write(thing)
         return count
 
     def truncate(self, path: Any, length: int) -> None:

@@ -1,0 +1,39 @@
+"""Notes that a program has used a means by which it may have synced a file unseen."""
+
+from __future__ import annotations
+
+import mmap
+import resource
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from .stand_ins import Function
+
+
+class UnseenSyncs:
+    """Without a word about them, the author of a program that is right would look for a missing fsync."""
+
+    def __init__(self) -> None:
+        self._means: set[str] = set()
+
+    def stand_ins(self) -> dict[Function, Function]:
+        syncs = self
+
+        class Map(mmap.mmap):
+            def flush(self, *args: Any, **kwargs: Any) -> None:
+                syncs._means.add("mmap.flush()")
+                super().flush(*args, **kwargs)
+
+        return {mmap.mmap: Map}
+
+    @contextmanager
+    def noted_in(self, means: set[str]) -> Iterator[None]:
+        self._means = means
+        before = resource.getrusage(resource.RUSAGE_CHILDREN)  # it grows with each child that has ended
+        try:
+            yield
+        finally:
+            self._means = set()
+        if resource.getrusage(resource.RUSAGE_CHILDREN) != before:
+            means.add("a child process")
