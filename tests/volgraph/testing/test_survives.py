@@ -142,6 +142,51 @@ def test_an_fsync_that_fails_after_the_rename_comes_too_late():
     assert "write a new file, and rename it only after its fsync" in story
 
 
+def record(folder, sync=True, rename=False):
+    """Three pages in one write."""
+    with open(folder / "a", "wb") as file:
+        file.write(b"<" + b"a" * 10_000 + b">")
+        file.flush()
+        if sync:
+            os.fsync(file)
+    if rename:
+        (folder / "b").touch()
+        (folder / "a").replace(folder / "b")
+
+
+def trusts_the_marks(name):
+    def check(folder, promised):
+        data = (folder / name).read_bytes() if (folder / name).exists() else b""
+        if data.startswith(b"<") and data.endswith(b">"):
+            assert (len(data), data.count(0)) == (10_002, 0)
+
+    return check
+
+
+def test_a_large_write_may_lose_a_page_in_its_middle():
+    error = broken(record, trusts_the_marks("a"))
+
+    assert error.replay == "power 2 without 2:page1"
+    assert "(10002, 4096)" in error.story
+    assert "write a, 10002 bytes at 0  PAGE AT 4096 LOST" in error.story
+    assert broken(record, trusts_the_marks("a"), replay=error.replay).story == error.story
+    with pytest.raises(ValueError, match="call 2 is now 'write a, 1 byte at 0'"):
+        survives(save, nothing, replay=error.replay)
+
+
+def test_a_page_may_be_lost_until_the_write_is_saved():
+    def hasty(folder):
+        record(folder, sync=False, rename=True)
+
+    def careful(folder):
+        record(folder, rename=True)
+
+    assert "POSIX allows this loss, ext4 does not" in broken(hasty, trusts_the_marks("b")).story
+    survives(hasty, trusts_the_marks("b"), disk="ext4")
+    survives(careful, trusts_the_marks("b"))
+    survives(careful, trusts_the_marks("b"), replay="power 5 without 2:page1")
+
+
 def test_a_cache_needs_no_fsync_of_its_folder_but_a_new_file():
     def work(folder, **options):
         cache = programs.Cache(folder, **options)

@@ -7,6 +7,7 @@ import math
 import random
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 import attrs
 
@@ -14,6 +15,19 @@ from .model import Image, Log
 
 DRAWN = 100
 """So many sets of lost effects of one size are tried after one call."""
+PAGE = 4096
+"""The pages of one write may reach the disk in any order."""
+PAGES_MAX = 8
+"""Of a write with more pages, so many are lost in turn: the first, the last, and some between them."""
+
+
+class Page(NamedTuple):
+    """The part of a write that lies in one page of its file."""
+
+    write: int
+    """The number of the effect."""
+    number: int
+    """The first page of the file is 0."""
 
 
 @attrs.frozen
@@ -25,14 +39,23 @@ class Loss:
     """The effects that did not reach the disk."""
     half: bool = False
     """Half of the last write did."""
+    page: Page | None = None
+    """All of a write did but this page."""
+
+    @property
+    def harmed(self) -> frozenset[int]:
+        """The effects that are lost, or lack a page."""
+        return self.lost | {self.page.write} if self.page else self.lost
 
     @property
     def loses(self) -> bool:
         """Less is left than if the program is only killed."""
-        return bool(self.lost or self.half)
+        return bool(self.harmed or self.half)
 
     def image(self, log: Log) -> Image:
         kept = set(range(log.made(self.calls))) - self.lost
+        if self.page:
+            return _image_without(self.page, log, kept)
         if not self.half:
             return log.image(kept)
         last = max(kept)
@@ -49,16 +72,30 @@ class Loss:
             gone = self.lost.intersection(effects)
             if gone:
                 lost.append(f"{call}" if len(gone) == len(effects) else f"{call}:data")
+        if self.page:
+            lost.append(f"{log.effects[self.page.write].call}:page{self.page.number}")
         if self.half:
             lost.append(f"{self.calls}:half")
         return f"power {self.calls} without {' '.join(lost)}" if lost else f"kill {self.calls}"
+
+
+def _image_without(page: Page, log: Log, kept: set[int]) -> Image:
+    image = log.image(number for number in kept if number < page.write)
+    (((_, thing, at), data),) = log.effects[page.write].changes.items()
+    start, end = max(page.number * PAGE, at), (page.number + 1) * PAGE
+    image.apply({("data", thing, at): data[: start - at]})
+    image.apply({("data", thing, end): data[end - at :]})
+    for number in sorted(kept):
+        if number > page.write:
+            image.apply(log.effects[number].changes)
+    return image
 
 
 def read(text: str, log: Log, names: Sequence[str]) -> Loss:
     """The loss that a text describes. `names` has what each call did. ValueError if there is no such loss: the program
     may have changed since then."""
     __tracebackhide__ = True
-    found = re.fullmatch(r"kill (\d+)|power (\d+) without((?: \d+(?::data|:half)?)+)", text)
+    found = re.fullmatch(r"kill (\d+)|power (\d+) without((?: \d+(?::data|:half|:page\d+)?)+)", text)
     if found is None:
         raise ValueError(f"{text!r}: take it from a failure, such as 'power 15 without 10 12' or 'kill 15'")
     calls = int(found[1] or found[2])
@@ -66,7 +103,7 @@ def read(text: str, log: Log, names: Sequence[str]) -> Loss:
         made = f"{log.calls} call{'s' * (log.calls != 1)}"
         raise ValueError(f"{text!r}: this time the program made only {made}: run without the replay")
     lost: set[int] = set()
-    half = False
+    half, page = False, None
     effects = _by_call(log, calls)
     for word in (found[3] or "").split():
         number, _, part = word.partition(":")
@@ -75,13 +112,15 @@ def read(text: str, log: Log, names: Sequence[str]) -> Loss:
             raise ValueError(f"{text!r}: call {call} comes after the loss of power")
         changes = effects.get(call, [])
         can_tear = call == calls and _ends_with_a_write(log, call, changes)
-        if not changes or (part == "half" and not can_tear):
+        if changes and part.startswith("page"):
+            page = Page(changes[-1], int(part.removeprefix("page")))
+        if not changes or (part == "half" and not can_tear) or (page and page.number not in _pages(log, page.write)):
             raise ValueError(f"{text!r}: call {call} is now {names[call - 1]!r}: run without the replay")
         if part == "half":
             half = True
-        else:
+        elif not part.startswith("page"):
             lost.update(changes[-1 if part else 0 :])
-    return Loss(calls, frozenset(lost), half)
+    return Loss(calls, frozenset(lost), half, page)
 
 
 def _by_call(log: Log, calls: int) -> dict[int, list[int]]:
@@ -92,17 +131,27 @@ def _by_call(log: Log, calls: int) -> dict[int, list[int]]:
 
 
 def losses(log: Log, cuts: Sequence[int], rng: random.Random) -> Iterator[Loss]:
-    """First nothing is lost, then all that may be, then one effect, two... Of many sets some are drawn."""
+    """First nothing is lost, then all that may be, then one effect, a page of a write, two effects... Of many sets some
+    are drawn."""
     loose = {cut: [n for n in range(log.made(cut)) if n not in pinned] for cut in cuts for pinned in [log.pinned(cut)]}
     yield from map(Loss, cuts)
     for cut in cuts:
         yield Loss(cut, frozenset(loose[cut]))
         if _ends_with_a_write(log, cut, loose[cut]):
             yield Loss(cut, half=True)
-    for count in range(1, max(map(len, loose.values()), default=0)):
+
+    def lose(count: int) -> Iterator[Loss]:
         for cut in cuts:
             for few in _some(loose[cut], count, rng):
                 yield Loss(cut, with_dependents(log, cut, few))
+
+    yield from lose(1)
+    for cut in cuts:
+        for write in loose[cut]:
+            for number in _some_pages(_pages(log, write), rng):
+                yield Loss(cut, with_dependents(log, cut, [write]) - {write}, page=Page(write, number))
+    for count in range(2, max(map(len, loose.values()), default=0)):
+        yield from lose(count)
 
 
 def with_dependents(log: Log, calls: int, lost: Iterable[int]) -> frozenset[int]:
@@ -115,7 +164,21 @@ def with_dependents(log: Log, calls: int, lost: Iterable[int]) -> frozenset[int]
 
 
 def is_legal(log: Log, loss: Loss) -> bool:
-    return with_dependents(log, loss.calls, loss.lost) == loss.lost and not loss.lost & log.pinned(loss.calls)
+    harmed = loss.harmed
+    return with_dependents(log, loss.calls, harmed) == harmed and not harmed & log.pinned(loss.calls)
+
+
+def _pages(log: Log, effect: int) -> range:
+    """The pages of a write, if it has more than one."""
+    key, data = next(iter(log.effects[effect].changes.items()))
+    pages = range(key[2] // PAGE, (key[2] + len(data) - 1) // PAGE + 1) if key[0] == "data" else range(0)
+    return pages if len(pages) > 1 else range(0)
+
+
+def _some_pages(pages: range, rng: random.Random) -> Iterable[int]:
+    if len(pages) <= PAGES_MAX:
+        return pages
+    return pages[0], *sorted(rng.sample(pages[1:-1], PAGES_MAX - 2)), pages[-1]
 
 
 def _some(loose: list[int], count: int, rng: random.Random) -> Iterable[tuple[int, ...]]:

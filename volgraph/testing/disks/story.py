@@ -10,7 +10,7 @@ import attrs
 from ..blamed import told_error
 from .calls import Call
 from .folder import contents_of_image
-from .losses import Loss
+from .losses import PAGE, Loss
 from .model import Log
 
 MOST = 24
@@ -106,6 +106,8 @@ def _fate(run: Run, loss: Loss, number: int, durable: set[int]) -> str:
         return f"FAILS: {os.strerror(error)}".upper()
     if loss.half and number == loss.calls:
         return "HALF LOST"
+    if loss.page and loss.page.write in effects:
+        return f"PAGE AT {loss.page.number * PAGE} LOST"
     if effects and effects <= loss.lost:
         return "LOST"
     if effects & loss.lost:
@@ -120,7 +122,7 @@ def _advice(run: Run, loss: Loss) -> list[str]:
     lines: dict[str, list[str]] = {}
     names_are_lost = False
     for number in range(1, loss.calls + 1):
-        lost = _effects(run, number) & loss.lost
+        lost = _effects(run, number) & loss.harmed
         if lost & run.log.forgotten and run.end:
             how = "the fsync that failed was to save it: write a new file, and rename it only after its fsync"
         elif lost & run.log.forgotten:
@@ -133,6 +135,8 @@ def _advice(run: Run, loss: Loss) -> list[str]:
             lines.setdefault(how, []).append(str(number))
             names_are_lost |= any(key[0] == "name" for effect in lost for key in run.log.effects[effect].changes)
     advice = [f"to keep call {' and '.join(numbers)}: {how}" for how, numbers in lines.items()]
+    if loss.page:
+        advice.append("the pages of a write reach the disk in any order: only a checksum shows that all are there")
     return [*advice, FSYNC_OF_A_FOLDER] if names_are_lost else advice
 
 

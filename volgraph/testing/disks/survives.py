@@ -170,7 +170,9 @@ class _Trial:
         refused = re.match(r"(fail|full) (\d+) ", text)
         run = self.run(refused[1], int(refused[2])) if refused else self.run()
         loss = read(text[refused.end() if refused else 0 :], run.log, [call.text for call in run.calls])
-        self._judge(run, attrs.evolve(loss, lost=loss.lost - run.log.pinned(loss.calls)))
+        durable = run.log.pinned(loss.calls)
+        page = None if loss.page and loss.page.write in durable else loss.page
+        self._judge(run, attrs.evolve(loss, lost=loss.lost - durable, page=page))
         return Survived(run.log.calls, len(run.promises), not refused, bool(refused))
 
     # --- running ------------------------------------------------------------------------------------------------------
@@ -278,7 +280,7 @@ class _Trial:
 
     def _does_ext4_keep_it(self, run: Run, loss: Loss) -> bool:
         """Run the program again to see whether the loss is legal on ext4, too."""
-        if self.kind is Ext4Log or not loss.lost:
+        if self.kind is Ext4Log or not loss.harmed:
             return False
         self.kind = Ext4Log
         log = self.run(*run.refusal).log
