@@ -34,6 +34,11 @@ def innermost(frames: Iterable[FrameType]) -> FrameType | None:
     return installed
 
 
+def line_of(frame: FrameType) -> str:
+    """As in `journal.py:12`."""
+    return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+
+
 def told_error(error: BaseException) -> str:
     """The error with the line of the program that met it, as a plain `assert` has no message."""
     met = [frame for frame, _ in walk_tb(error.__traceback__) if not frame.f_locals.get("__tracebackhide__")]

@@ -9,6 +9,7 @@ import os
 import re
 import shutil
 import subprocess
+import signal
 import sys
 import tempfile
 import threading
@@ -356,6 +357,45 @@ def test_a_program_that_tries_for_ever_is_ended():
     assert survives(work, nothing).failures == 4
 
 
+def test_a_program_that_a_failing_call_blocks_is_ended_with_that_call():
+    def work(folder):
+        saved = threading.Event()
+        writer = threading.Thread(target=lambda: (save(folder), saved.set()))
+        writer.start()
+        writer.join()
+        try:
+            saved.wait()
+        finally:
+            saved.wait()
+
+    error = broken(work, nothing, timeout=0.05, replay="fail 1 kill 1")
+
+    assert re.match(r"work\(\) does not end: after .* s it is still at test_survives.py:\d+\n", error.story)
+    assert "when call 1 fails:\n  1  create a  FAILS" in error.story
+    assert error.replay == "fail 1 kill 1"
+
+
+def test_a_check_that_a_loss_blocks_is_ended():
+    def check(folder, promised):
+        if not promised:
+            threading.Event().wait()
+
+    story = broken(save, check, timeout=0.05).story
+
+    assert story.startswith("check() does not end")
+    assert "when the program is killed after call 1" in story
+
+
+def test_an_alarm_of_the_caller_goes_on():
+    before = signal.setitimer(signal.ITIMER_REAL, 1000)
+    try:
+        survives(save, nothing)
+    finally:
+        left, _ = signal.setitimer(signal.ITIMER_REAL, *before)
+
+    assert left > 0
+
+
 def test_what_a_program_did_before_it_was_ended_is_told():
     def work(folder):
         (folder / "a").write_text("1")
@@ -567,6 +607,7 @@ async def wait_and_promise(folder):
         (save, nothing, {"replay": "power 2 without 1:half"}, ValueError, "call 1 is now 'create a': run without"),
         (save, nothing, {"replay": "power 1 without 2"}, ValueError, "call 2 comes after the loss of power"),
         (save, nothing, {"most": 0}, ValueError, "most=0 would try nothing: choose 1 or more"),
+        (save, nothing, {"timeout": 0}, ValueError, "timeout=0: choose more than 0 seconds"),
         (lambda folder: None, nothing, {}, ValueError, "work() has written nothing below the folder"),
         (wait, nothing, {}, TypeError, "work() is async: call asyncio.run() in it"),
         (wait_and_promise, nothing, {}, TypeError, "work() is async: make it a plain `def` that runs each step by"),
@@ -604,6 +645,7 @@ def stood_in():
         *(getattr(method, "__defaults__", None) for method in methods),
         *(set(os.supports_dir_fd), set(os.supports_fd), set(os.supports_follow_symlinks)),
         *(sys.unraisablehook, threading.excepthook, logging.raiseExceptions, os.getcwd()),
+        signal.getsignal(signal.SIGALRM),
     )
 
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import attrs
 
-from ..blamed import innermost
+from ..blamed import innermost, line_of
 from .model import Log
 from .stamps import Stamps
 
@@ -182,5 +182,4 @@ def found(path: Any, dir_fd: int | None, follow_symlinks: bool = False) -> os.st
 
 def _line_of_the_program() -> str:
     here = sys._getframe(2)
-    frame = innermost(frame for frame, _ in walk_stack(here)) or here
-    return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+    return line_of(innermost(frame for frame, _ in walk_stack(here)) or here)

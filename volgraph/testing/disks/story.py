@@ -9,6 +9,7 @@ import attrs
 
 from ..blamed import told_error
 from .calls import Call
+from .deadline import Overdue
 from .folder import contents_of_image
 from .losses import PAGE, Loss
 from .model import Log
@@ -18,6 +19,7 @@ MOST = 24
 IN_PLACE = ("create ", "empty ", "write ", "truncate ")
 """So begin the calls after which a file may be there in part."""
 FSYNC_OF_A_FOLDER = "to fsync a folder: fd = os.open(folder, os.O_RDONLY); os.fsync(fd); os.close(fd)"
+MORE_TIME = "if it only pauses: shorten its pauses for the test, or give it more seconds by survives(..., timeout=60)"
 
 
 @attrs.define(eq=False)
@@ -47,17 +49,31 @@ def told(run: Run, loss: Loss, error: BaseException, ext4_keeps_it: bool) -> str
     found = contents_of_image(loss.image(run.log))
     there = [f"{path} = {what}" for path, what in sorted(found.items())]
     lines = [
-        told_error(error),
+        f"check() {error}" if isinstance(error, Overdue) else told_error(error),
         f"when {_when(run, loss)}:",
         *_table(run, loss),
         f"a new start found: {'; '.join(there[:10]) or 'nothing'}{'; ...' * (len(there) > 10)}",
         *_advice(run, loss),
     ]
+    if isinstance(error, Overdue):
+        lines.append(MORE_TIME)
     if run.unseen_syncs and loss.loses:
         means = " or ".join(sorted(run.unseen_syncs))
         lines.append(f"survives() does not see a sync by {means}: if the program relies on one, call os.fsync(), too")
     if ext4_keeps_it:
         lines.append("POSIX allows this loss, ext4 does not: survives(..., disk='ext4') tries what ext4 may lose")
+    return "\n".join(lines)
+
+
+def told_overdue(run: Run, end: Loss, error: Overdue) -> str:
+    """Of a program that a refused call has blocked."""
+    lines = [
+        f"work() {error}",
+        f"when {_when(run, end)}:",
+        *_table(run, end),
+        "if the error has ended a thread: hand it on to those who wait for that thread",
+        MORE_TIME,
+    ]
     return "\n".join(lines)
 
 
@@ -88,7 +104,7 @@ def _table(run: Run, loss: Loss) -> list[str]:
             rows += [("", _promise(promise), "", "") for before, promise in run.promises if before == number]
         elif rows[-1:] != [("", "...", "", "")]:
             rows.append(("", "...", "", ""))
-    widths = [max(len(row[column]) for row in rows) for column in range(3)]
+    widths = [max((len(row[column]) for row in rows), default=0) for column in range(3)]
     return [
         f"  {number:>{widths[0]}}  {text:{widths[1]}}  {fate:{widths[2]}}  {line}".rstrip()
         for number, text, fate, line in rows

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 import os
 import random
 import re
@@ -11,6 +12,7 @@ import shutil
 import sys
 import tempfile
 import threading
+import time
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import chdir, contextmanager, nullcontext
@@ -25,6 +27,7 @@ import attrs
 from .. import asked
 from ..broken import Broken
 from .calls import GoesOnForever, Refusal
+from .deadline import Overdue, deadline
 from .ext4 import Ext4Log
 from .folder import contents_of_folder, contents_of_image, differences
 from .losses import Loss, is_legal, losses, read
@@ -33,7 +36,7 @@ from .posix import PosixLog
 from .promise import Promise
 from .rebuild import rebuild
 from .stand_ins import standing_in
-from .story import Run, replay_of, told
+from .story import Run, replay_of, told, told_overdue
 from .unseen_syncs import UnseenSyncs
 from .watch import Watch
 
@@ -77,6 +80,7 @@ def survives(
     replay: str = "",
     seed: int = 0,
     most: int = 2000,
+    timeout: float = 10.0,
 ) -> Survived:
     """Run `work(folder)`, and `check(folder, promised)` on all that may be left of its files.
 
@@ -88,6 +92,8 @@ def survives(
 
     `replay` tries one case again, as a failure prints it. `check` is called at most `most` times; if there is more to
     try, `seed` decides what.
+
+    A fault must not block the program: `work` and `check` fail if they take `timeout` seconds more than usual.
     """
     __tracebackhide__ = True
     if disk not in LOGS:
@@ -100,6 +106,8 @@ def survives(
     most = most if asked.scenes is None else asked.scenes
     if most < 1:
         raise ValueError(f"most={most} would try nothing: choose 1 or more")
+    if not timeout > 0:
+        raise ValueError(f"timeout={timeout}: choose more than 0 seconds, or math.inf for no limit")
     if not _only_one.acquire(blocking=False):
         raise RuntimeError("survives() is running already: it watches the whole process, so run one after the other")
     watch, syncs = Watch(), UnseenSyncs()
@@ -109,7 +117,7 @@ def survives(
             standing_in(watch.stand_ins() | syncs.stand_ins()),
         ):
             folder = os.path.join(os.path.realpath(above), "folder")
-            trial = _Trial(work, check, watch, syncs, folder, LOGS[disk], most)
+            trial = _Trial(work, check, watch, syncs, folder, LOGS[disk], most, timeout)
             if replay:
                 return trial.again(replay)
             survived = trial.all(random.Random(seed))
@@ -137,12 +145,15 @@ class _Trial:
     folder: str
     kind: type[Log]
     most: int
+    seconds: float
+    """So long `work` or `check` may take after a fault."""
     _met: set[Any] = attrs.field(factory=set)
     _threads: list[threading.Thread] = attrs.field(factory=threading.enumerate)
     """Those that ran before the program."""
 
     def all(self, rng: random.Random) -> Survived:
         __tracebackhide__ = True
+        began = time.monotonic()
         whole = self.run()
         if not whole.log.effects:
             raise ValueError(
@@ -151,9 +162,10 @@ class _Trial:
             )
         every = range(1, whole.log.calls + 1)
         end = Loss(whole.log.calls)
-        if error := self._fault(whole, end):
+        if error := self._fault(whole, end, is_first=True):
             error.add_note("survives: nothing was lost yet, and no call failed: `work` and `check` do not agree")
             raise error
+        self.seconds += 4 * (time.monotonic() - began)  # a slow program is no blocked one
         self._met.add(self._key(whole, end))
         power = self._try(whole, losses(whole.log, every, rng), self.most // 2)
         refusals = [(kind, number) for number in every for kind in REFUSALS]
@@ -185,7 +197,6 @@ class _Trial:
         log = self.kind(Image({ROOT: Born(st.st_mode, (st.st_uid, st.st_gid))}))
         refusal = Refusal(number, REFUSALS[refused]) if refused else None
         run = Run(log, (refused, number) if refused else ())
-        promises: list[tuple[int, Promise]] = []
         most = 10 * number + 1000 if refused else sys.maxsize
         with (
             self.watch.following(self.folder, log, {st.st_ino: ROOT}, refusal, most),
@@ -194,18 +205,29 @@ class _Trial:
             chdir(os.getcwd()),  # back to it at the end
         ):
             run.calls = self.watch.calls
-            try:
-                for promise in _promises(self.work(Path(self.folder))):
-                    promises.append((log.calls, Promise(promise)))
-            except GoesOnForever:
-                run.end = "tries again for ever"
-            except (Exception, SystemExit) as error:
-                if not refused:
-                    raise
-                run.end = f"ends with {type(error).__name__}: {error}"
+            promises = self._work(run)
         self._compare(run)
         run.promises = [(calls, promise.value()) for calls, promise in promises]
         return run
+
+    def _work(self, run: Run) -> list[tuple[int, Promise]]:
+        """Each promise, with the number of calls before it."""
+        __tracebackhide__ = True
+        promises = []
+        try:
+            with deadline(self.seconds if run.refusal else math.inf):
+                for promise in _promises(self.work(Path(self.folder))):
+                    promises.append((run.log.calls, Promise(promise)))
+        except Overdue as error:
+            end = Loss(len(run.calls))
+            raise self._broken(told_overdue(run, end, error), run, end) from None
+        except GoesOnForever:
+            run.end = "tries again for ever"
+        except (Exception, SystemExit) as error:
+            if not run.refusal:
+                raise
+            run.end = f"ends with {type(error).__name__}: {error}"
+        return promises
 
     def _compare(self, run: Run) -> None:
         """ValueError if the folder is not as the log says."""
@@ -274,9 +296,11 @@ class _Trial:
         if error is None:
             return
         loss, error = self._smaller(run, loss, error)
-        story = told(run, loss, error, self._does_ext4_keep_it(run, loss)).replace(f"{self.folder}/", "")
+        raise self._broken(told(run, loss, error, self._does_ext4_keep_it(run, loss)), run, loss) from error
+
+    def _broken(self, story: str, run: Run, loss: Loss) -> Broken:
         replay = replay_of(run, loss)
-        raise Broken(story, replay, f"survives(..., replay={replay!r})") from error
+        return Broken(story.replace(f"{self.folder}/", ""), replay, f"survives(..., replay={replay!r})")
 
     def _does_ext4_keep_it(self, run: Run, loss: Loss) -> bool:
         """Run the program again to see whether the loss is legal on ext4, too."""
@@ -286,8 +310,8 @@ class _Trial:
         log = self.run(*run.refusal).log
         return not is_legal(log, loss)
 
-    def _fault(self, run: Run, loss: Loss) -> BaseException | None:
-        """What the check says of the folder."""
+    def _fault(self, run: Run, loss: Loss, is_first: bool = False) -> BaseException | None:
+        """What the check says of the folder. The first one has no deadline: it shows how long a check takes."""
         __tracebackhide__ = True
         image = loss.image(run.log)
         self._empty()
@@ -296,7 +320,8 @@ class _Trial:
         log = Log(attrs.evolve(image, objects=dict(image.objects)))
         with self.watch.following(self.folder, log, objects), chdir(os.getcwd()):
             try:
-                answer = self.check(Path(self.folder), run.promised(loss.calls))
+                with deadline(math.inf if is_first else self.seconds):
+                    answer = self.check(Path(self.folder), run.promised(loss.calls))
             except BaseException as error:
                 # Failed: by pytest.fail and pytest.raises
                 if isinstance(error, (Exception, SystemExit)) or type(error).__name__ == "Failed":
