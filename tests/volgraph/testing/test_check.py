@@ -2,6 +2,7 @@
 
 import errno
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, ClassVar
 
 import pytest
@@ -134,6 +135,26 @@ def test_the_error_of_a_write_may_come_late_but_must_come() -> None:
     only("a_write_that_finds_no_room", TellingLate)
     with pytest.raises(AssertionError, match="the disk was full, but writev counted 300001 bytes"):
         only("a_write_that_finds_no_room", Swallowing)
+
+
+class WrongErrno(Translator):
+    async def unlink(self, *args: Any) -> Any:
+        try:
+            return await self.child.unlink(*args)
+        except OSError:
+            raise fail(errno.EIO, self.name) from None
+
+
+class NoErrno(Translator):
+    async def unlink(self, *args: Any) -> Any:
+        with suppress(OSError):
+            return await self.child.unlink(*args)
+
+
+@pytest.mark.parametrize(("cls", "found"), [(WrongErrno, r"OSError\(5, .*"), (NoErrno, "answered .*")])
+def test_a_refusal_that_is_wrong_or_missing_is_told_with_its_fop(cls: type[Translator], found: str) -> None:
+    with pytest.raises(AssertionError, match=f"unlink_takes_the_name_away: unlink: {found}, wanted ENOENT"):
+        only("unlink_takes_the_name_away", cls)
 
 
 def broken_by(make: Callable[[str, list[Translator]], Translator]) -> str:

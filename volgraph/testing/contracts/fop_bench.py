@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Fd, Gfid, Iatt, Loc, ReplyFuture, Translator, started
+from volgraph.graph.fops import FOPS
 from volgraph.graph.in_full import read_in_full, write_in_full
 
 R = TypeVar("R")
@@ -159,9 +160,13 @@ class FopBench:
             if error.errno == errno.EOPNOTSUPP and errno.EOPNOTSUPP not in codes:
                 raise  # the whole fop is refused: `Contract` knows whether it may be
             if error.errno not in codes:
-                raise Broken(f"{fop.__name__}: {error!r}, wanted {names}") from error
+                raise Broken(f"{self._name_of(fop)}: {error!r}, wanted {names}") from error
         else:
-            raise Broken(f"{fop.__name__}: answered {reply!r}, wanted {names}")
+            raise Broken(f"{self._name_of(fop)}: answered {reply!r}, wanted {names}")
+
+    def _name_of(self, fop: object) -> str:
+        """As the translator has it: a graph wraps the fops of a plugin in objects without a `__name__`."""
+        return next((name for name in FOPS if getattr(self.top, name) == fop), getattr(fop, "__name__", "the fop"))
 
     def start(self, answer: Awaitable[R]) -> ReplyFuture[R]:
         """Start a fop without waiting for its answer."""
