@@ -357,30 +357,37 @@ def test_a_program_that_tries_for_ever_is_ended():
     assert survives(work, nothing).failures == 4
 
 
+def block():
+    """Wait for ever, and bring the alarm of `survives` forward, so that no test waits for it."""
+    left, again = signal.getitimer(signal.ITIMER_REAL)
+    assert 0 < left < 1000 and again, "nothing would end this wait, or the next one"
+    signal.setitimer(signal.ITIMER_REAL, 0.001, again)
+    threading.Event().wait()
+
+
 def test_a_program_that_a_failing_call_blocks_is_ended_with_that_call():
     def work(folder):
         saved = threading.Event()
         writer = threading.Thread(target=lambda: (save(folder), saved.set()))
         writer.start()
         writer.join()
-        try:
-            saved.wait()
-        finally:
-            saved.wait()
+        if not saved.is_set():
+            block()
 
-    error = broken(work, nothing, timeout=0.05, replay="fail 1 kill 1")
+    error = broken(work, nothing)
 
     assert re.match(r"work\(\) does not end: after .* s it is still at test_survives.py:\d+\n", error.story)
     assert "when call 1 fails:\n  1  create a  FAILS" in error.story
     assert error.replay == "fail 1 kill 1"
+    assert "after 99.0 s" in broken(work, nothing, replay=error.replay, timeout=99).story
 
 
 def test_a_check_that_a_loss_blocks_is_ended():
     def check(folder, promised):
         if not promised:
-            threading.Event().wait()
+            block()
 
-    story = broken(save, check, timeout=0.05).story
+    story = broken(save, check).story
 
     assert story.startswith("check() does not end")
     assert "when the program is killed after call 1" in story
