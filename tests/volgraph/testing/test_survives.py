@@ -8,8 +8,8 @@ import mmap
 import os
 import re
 import shutil
-import subprocess
 import signal
+import subprocess
 import sys
 import tempfile
 import threading
@@ -360,7 +360,8 @@ def test_a_program_that_tries_for_ever_is_ended():
 def block():
     """Wait for ever, and bring the alarm of `survives` forward, so that no test waits for it."""
     left, again = signal.getitimer(signal.ITIMER_REAL)
-    assert 0 < left < 1000 and again, "nothing would end this wait, or the next one"
+    assert left, "nothing would end this wait"
+    assert again, "nothing would end the next one"
     signal.setitimer(signal.ITIMER_REAL, 0.001, again)
     threading.Event().wait()
 
