@@ -111,6 +111,31 @@ def test_a_defect_of_a_quorum_is_found_in_a_small_scene(without, lines):
     assert not play(error.replay, store=Quorum, copies=3).wrong
 
 
+class AcknowledgesOneCopy(Quorum):
+    async def put(self, key, value):
+        number, _, _ = max(await self.ask(self.read, key))
+        version = number + 1, 0, value
+        errors = await asyncio.gather(*(self.write(disk, key, version) for disk in self.disks), return_exceptions=True)
+        if all(errors):
+            raise OSError("no disk has it")
+
+
+class AcknowledgesEarly(Quorum):
+    async def put(self, key, value):
+        self.writing = asyncio.gather(super().put(key, value), return_exceptions=True)
+
+
+@pytest.mark.parametrize(
+    "store", [broken("fsync of the name"), broken("most of the disks"), AcknowledgesOneCopy, AcknowledgesEarly]
+)
+def test_the_first_scenes_show_the_best_known_faults(store, monkeypatch):
+    monkeypatch.setattr("volgraph.testing.playing.hunt.PLAYS_MAX", 0)
+    monkeypatch.setattr("volgraph.testing.playing.hunt.draw", lambda *_: pytest.fail("it needs a drawn scene"))
+
+    with pytest.raises(Broken, match=r"read nothing at .* though 'put [xy]1' was acknowledged"):
+        hunt(store=store, copies=3)
+
+
 @pytest.mark.parametrize(
     "scene",
     [
@@ -188,7 +213,7 @@ def test_the_page_shows_what_is_printed(capsys):
     with pytest.raises(Broken) as caught:
         names["test_copies_lose_nothing"]()
     with pytest.raises(AssertionError):
-        names["test_copies_survive_a_sick_disk"]()
+        names["test_copies_survive_a_full_disk"]()
 
     assert whole_seconds(capsys.readouterr().out) == whole_seconds(split_brain)
     assert whole_seconds(caught.value.story) == whole_seconds(story.rstrip())

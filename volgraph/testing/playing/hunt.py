@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 import warnings
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain, count, islice
 
 import attrs
 
@@ -15,6 +16,7 @@ from .play import Story, perform
 from .scene import CLIENTS, Line, disks_of, read
 from .shrinking import spare
 from .stage import Factory, Files, MakesStore, refuse_others
+from .textbook import textbook
 
 UNDONE_BY = {"loses": "finds", "silent": "finds", "power": "back", "dies": "back", "full": "room", "sick": "well"}
 PLAYS_MAX = 300
@@ -43,7 +45,7 @@ class Hunted:
         )
 
     def __str__(self) -> str:
-        return f"{self.scenes} scenes: " + ", ".join(f"{count} {what}" for what, count in self.met.items())
+        return f"{self.scenes} scenes: " + ", ".join(f"{times} {what}" for what, times in self.met.items())
 
 
 def hunt(
@@ -55,7 +57,9 @@ def hunt(
     scenes: int = 200,
     seed: int = 0,
 ) -> Hunted:
-    """Play drawn scenes until one breaks a promise: `hunt(lambda copies: Afr("mirror", copies), copies=3)`.
+    """Play scenes until one breaks a promise: `hunt(lambda copies: Afr("mirror", copies), copies=3)`.
+
+    The first scenes show the best-known faults; `seed` draws the others.
 
     What was put and acknowledged must be read from then on, and outlive every loss of power. `factory`, `store` and
     `copies` are those of `play`. Broken: has the smallest scene that was found, as a table, and the text that plays it
@@ -81,8 +85,10 @@ def hunt(
             raise _broken(story) from story.fault
     hunted = Hunted()
     first = seed if asked.seed is None else asked.seed
-    for number in range(0 if asked.replay else scenes if asked.scenes is None else asked.scenes):
-        story = tried(draw(random.Random(f"{first}/{number}"), copies, clients))
+    most = 0 if asked.replay else scenes if asked.scenes is None else asked.scenes
+    known = islice(textbook(copies, clients, tried), most // 2)  # a short search draws scenes, too
+    for scene in islice(chain(known, _drawn(first, copies, clients)), most):
+        story = tried(scene)
         if story.wrong:
             smallest = _Smaller(story, tried).found()
             raise _broken(smallest) from smallest.fault
@@ -97,6 +103,10 @@ def hunt(
 
 def _broken(story: Story) -> Broken:
     return Broken(str(story), story.replay, f"assert not play({story.replay!r}, ...).wrong")
+
+
+def _drawn(seed: int, copies: int, clients: int) -> Iterator[list[Line]]:
+    return (draw(random.Random(f"{seed}/{number}"), copies, clients) for number in count())
 
 
 def draw(rng: random.Random, copies: int, clients: int) -> list[Line]:
