@@ -31,7 +31,7 @@ class Promise:
         self._unique = [
             (original, copies[id(original)], _state(original))
             for original in originals
-            if type(original).__eq__ is object.__eq__
+            if type(original).__eq__ is object.__eq__  # type: ignore[comparison-overlap]  # mypy binds the first
         ]
 
     def value(self) -> Any:
