@@ -15,13 +15,16 @@ PIP := python -m pip --disable-pip-version-check
 NEWEST := .venv-newest
 EXTRAS := cli,fast,fsspec,test,programs,dev
 
-.PHONY: demo test check format bench interop soak newest pins
+.PHONY: demo test test-rest check format bench interop soak newest pins
 
 demo: $(READY)
 	@$(BIN)/volgraph demo $(ARGS)
 
 test: $(READY)
-	@HYPOTHESIS_PROFILE=ci $(PYTEST) -q -n $(JOBS) -m "not interop and not soak" -rs $(ARGS)
+	@HYPOTHESIS_PROFILE=ci $(PYTEST) -q -n $(JOBS) -m "not interop and not soak and not rest" -rs $(ARGS)
+
+test-rest: $(READY)
+	@HYPOTHESIS_PROFILE=ci $(PYTEST) -q -n $(JOBS) -m rest -rs $(ARGS)
 
 check: $(READY)
 	@$(BIN)/ruff format --check .
@@ -50,7 +53,7 @@ newest:
 	@$(NEWEST)/bin/$(PIP) install -qq --no-build-isolation -e '.[$(EXTRAS)]'
 	@$(NEWEST)/bin/$(PIP) list --format=freeze --exclude-editable --exclude pip >$(NEWEST)/pins.txt
 	@diff pins.txt $(NEWEST)/pins.txt | grep '^[<>]' || echo "the pinned versions are the newest"
-	@$(MAKE) --no-print-directory test BIN=$(NEWEST)/bin READY=
+	@$(MAKE) --no-print-directory test test-rest BIN=$(NEWEST)/bin READY=
 
 # From the oldest Python: what is released for it runs on the later ones, but not the other way round.
 pins:

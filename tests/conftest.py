@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.turns import leave_to_the_rest
 from volgraph.graph.disk import Disk
 
 # No deadlines: a busy machine is not a wrong program. `ci` derandomizes, so that a verdict depends on the
@@ -91,6 +92,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         number = zlib.crc32(item.nodeid.encode())  # by its name, so that it is always the same sixth
         if is_second and not always_on_both(item) and number % 6:
             item.add_marker(pytest.mark.soak)
+    leave_to_the_rest(items)
 
 
 def always_on_both(item: Any) -> bool:

@@ -1,9 +1,20 @@
 """Variants of a test that take turns in `make test`."""
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 import pytest
+
+SEARCHES = {
+    *("test_afr_sweep", "test_afr_chains_sweep", "test_simulate", "test_lock_histories", "test_like_a_directory"),
+    *("test_afr_cancellation", "test_afr_laggards", "test_afr_healing_many_files", "test_afr_stale_copies"),
+    *("test_unify_failures", "test_unify_races", "test_distribute_two_clients", "test_distribute_random"),
+    *("test_posix_call_errors", "test_posix_power_loss", "test_posix_path_races", "test_posix_crashes"),
+    *("test_conformance", "test_conformance_as_a_user", "test_paths_by_hand", "test_owner_goes"),
+    *("test_ways_to_write", "test_spec_size_limits"),
+}
+"""The files whose tests try one promise on many cases."""
 
 
 def by_turns(cases: Iterable[Any], variants: Sequence[Any]) -> list[Any]:
@@ -20,3 +31,14 @@ def one_in(number: int, cases: Iterable[Any]) -> list[Any]:
     """Parameters for every case. `make test` tries each case whose place is a multiple of `number`, and `make soak` the
     others."""
     return [pytest.param(case, marks=[pytest.mark.soak] if at % number else []) for at, case in enumerate(cases)]
+
+
+def leave_to_the_rest(items: Iterable[pytest.Item]) -> None:
+    """Of each test in `SEARCHES`, `make test` runs one case in four, and `make test-rest` the others."""
+    seen = Counter[str]()
+    for item in items:
+        if item.path.stem in SEARCHES and not any(map(item.get_closest_marker, ("soak", "interop"))):
+            test = item.nodeid.partition("[")[0]
+            if seen[test] % 4:
+                item.add_marker(pytest.mark.rest)
+            seen[test] += 1

@@ -22,7 +22,8 @@ class Names:
     def pytest_collection_finish(self, session):
         print(*(item.nodeid for item in session.items), sep="\\n", file=sys.stderr)
 
-sys.exit(pytest.main(["--collect-only", "-q", "-s", "-m", "not interop and not soak", "{HERE}"], plugins=[Names()]))
+marks = "not interop and not soak and not rest"
+sys.exit(pytest.main(["--collect-only", "-q", "-s", "-m", marks, "{HERE}"], plugins=[Names()]))
 """
 
 

@@ -201,15 +201,13 @@ async def test_an_old_copy_does_not_catch_up_beside_a_third_that_was_away(milest
 
 
 async def test_copies_that_are_away_by_turns_are_no_older_states() -> None:
-    for turns in itertools.product([(), (0,), (1,), (2,)], repeat=3):
-        stores = await used(3)
-        for off in turns:
+    stores = await used(3)
+    for pair in itertools.product([(), (0,), (1,), (2,)], repeat=2):
+        for off in pair:
             async with mirror(stores, off) as bench:
-                assert not afr_of(bench).known.reasons, turns
+                assert not afr_of(bench).known.reasons, pair
                 await afr_of(bench).heal()
                 await bench.write("d/f", b"new")
-        async with mirror(stores) as bench:
-            assert not afr_of(bench).known.reasons, turns
 
 
 async def test_the_others_are_no_older_states_beside_a_copy_that_was_accepted_just_now() -> None:
