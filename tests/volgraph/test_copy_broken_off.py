@@ -14,7 +14,7 @@ import pytest
 from fsspec import Callback
 
 import volgraph
-from volgraph import Volume
+from volgraph import Translator, Volume
 from volgraph.command import main
 from volgraph.fsspec import VolumeFileSystem
 from volgraph.translators import Afr, DelayGen, Memory
@@ -91,6 +91,34 @@ async def test_a_file_is_not_emptied_for_one_that_cannot_fit(
             assert (error.errno, error.filename) == (errno.ENOSPC, "/f")
             assert "the file that is there is unchanged: make 1.0 MiB of room" in str(error)
         assert await volume.read_bytes("/f") == (new if fits else old)
+
+
+class Unprivileged(Translator):
+    """Refuses root, too, to write a read-only file."""
+
+    async def open(self, call, loc, flags, fd):
+        if flags & os.O_ACCMODE and not (await self.child.stat(call, loc)).iatt.mode & 0o200:
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+        return await self.child.open(call, loc, flags, fd)
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+async def test_a_copy_that_is_typed_again_passes_its_read_only_files(tmp_path: Path, is_changed: bool) -> None:
+    def save(data: bytes) -> None:
+        file.unlink(missing_ok=True)
+        file.write_bytes(data)
+        file.chmod(0o444)
+        os.utime(file, (1e9, 1e9))
+
+    file = tmp_path / "photo"
+    save(bytes(MEBI) + b"1")
+    async with volgraph.open(Unprivileged("user", [Memory("m")])) as volume:
+        await volume.copy_in(tmp_path, "/album")
+        if is_changed:
+            save(bytes(MEBI) + b"2")
+            assert (await breaks_off(lambda: volume.copy_in(tmp_path, "/album"))).errno == errno.EACCES
+        else:
+            assert not (await volume.copy_in(tmp_path, "/album")).failed
 
 
 async def test_nor_is_a_local_file(small: Volume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

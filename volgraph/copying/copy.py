@@ -37,6 +37,8 @@ IN_A_BRICK = "Is a brick of the volume, or lies in one"
 PROGRESS_BYTES = 16 << 20
 """`progress` is called after each so many bytes of a long file."""
 
+COMPARED_BYTES = 1 << 17
+
 NO_LINK = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.EMLINK, errno.EXDEV))
 """The target cannot make this hard link, so the file is copied a second time."""
 
@@ -221,8 +223,27 @@ class Copy:
 
     async def _file(self, item: _Item) -> None:
         async with self.source.reading(item.here, item.is_top) as reader:
-            if not await self._made_whole(item, reader):
-                await self._filled(item, reader)
+            try:
+                if not await self._made_whole(item, reader):
+                    await self._filled(item, reader)
+            except PermissionError:
+                if not await self._is_there_already(item, reader):
+                    raise
+
+    async def _is_there_already(self, item: _Item, reader: Reader) -> bool:
+        """A copy that is typed again cannot write the read-only files that it has made, and need not."""
+        with suppress(OSError):
+            st, there = item.st, await self.target.stat(item.there, item.is_top)
+            if (there.st_mode, there.st_size, there.st_mtime_ns) != (st.st_mode, st.st_size, st.st_mtime_ns):
+                return False
+            async with self.target.reading(item.there, item.is_top) as other:
+                offset = 0
+                while data := await other.read(COMPARED_BYTES, offset):
+                    if data != await reader.read(len(data), offset):
+                        return False
+                    offset += len(data)
+            return offset == st.st_size
+        return False
 
     async def _made_whole(self, item: _Item, reader: Reader) -> bool:
         """Make a small file in one step, if the target can."""
