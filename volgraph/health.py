@@ -112,7 +112,10 @@ def judged(tree: NodeStatus, spec: SpecWords) -> Health:
     commands = dict[object, NextCommand]()
     for each in (command for found in findings for command in found.commands):
         commands.setdefault(each if each.host else each.line, each)  # each machine has to get its own
-    return Health(verdict, sentence, tree, tuple(commands.values()))
+    in_order = list(commands.values())
+    if any(" --accept " in each.line for each in in_order):  # `--adopt` is refused while a disk is kept out
+        in_order.sort(key=lambda each: " --adopt " in each.line)
+    return Health(verdict, sentence, tree, tuple(in_order))
 
 
 def nodes_of(tree: NodeStatus) -> list[NodeStatus]:

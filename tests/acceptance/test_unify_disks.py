@@ -1,6 +1,7 @@
 """A unify over real directories, of which one is away, unmounted, or full of files from before."""
 
 import errno
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +10,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.acceptance.conftest import Run
 from volgraph.command import main
 from volgraph.healing import look_over
 from volgraph.translators import Afr, Posix, Unify
@@ -317,3 +319,34 @@ def test_set_id_bits_that_a_write_has_taken_from_a_file_stay_away(folder: Path) 
     with volgraph.open_sync(joined(folder)) as volume:
         volume.heal()
         assert volume.stat("/new").st_mode & 0o7777 == (folder / "b" / "new").stat().st_mode & 0o7777 == 0o777
+
+
+def test_a_restored_copy_is_accepted_and_decided_though_the_names_are_lost(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    bricks = [f"volume {name}\n type storage/posix\n option directory {name}\nend-volume\n" for name in "abn"]
+    mirror = "volume m\n type cluster/afr\n subvolumes a b\nend-volume\n"
+    pool = "volume p\n type cluster/unify\n option namespace n\n subvolumes m\nend-volume\n"
+    Path("p.vol").write_text("".join((*bricks, mirror, pool)))
+    for name in "abn":
+        Path(name).mkdir()
+    with volgraph.open_sync("p.vol") as vol:
+        vol.write_bytes("/removed", b"")
+        vol.symlink("old", "/x")
+        vol.link("/x", "/z")
+    subprocess.run(["cp", "-a", "a", "backup"], check=True)
+    with volgraph.open_sync("p.vol") as vol:
+        for name in ("/removed", "/x"):
+            vol.unlink(name)
+        vol.symlink("new", "/x")
+        vol.rename("/z", "/y")
+    subprocess.run("rm -r a n && mv backup a && mkdir n", shell=True, check=True)
+
+    told = run("status", "p.vol")[1].partition("To type next")[2]
+    assert told.index("--accept a") < told.index("--adopt")
+    assert "came back    /removed  from a" in run("heal", "--accept", "a", "p.vol")[1]
+    assert "heal --resolve source=b p.vol:/x" in run("heal", "--adopt", "p.vol")[1]
+    run("heal", "--resolve", "source=b", "p.vol:/x")
+    assert run("heal", "--adopt", "p.vol")[0] == 0
+    assert [os.readlink(f"{disk}/x") for disk in "ab"] == ["new", "new"]

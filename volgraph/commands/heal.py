@@ -200,8 +200,14 @@ async def heal(args: argparse.Namespace) -> int:
         if before is not None:
             report.healed = [*(await with_paths(volume.graph, before)).healed, *report.healed]
             await add_those_that_came_back(volume.graph, old, report)
-        with _saying_how_to_go_on(args):
-            found = await look_over(volume.graph, where.path, args.adopt, args.keep, change=not args.info)
+        try:
+            with _saying_how_to_go_on(args):
+                found = await look_over(volume.graph, where.path, args.adopt, args.keep, change=not args.info)
+        except OSError:
+            if report.items and args.format != "json":  # no later heal can tell which names have come back
+                healed.end(report.healed)
+                print(*lines_of(report, words, healed=False, limit=limit, all_names=args.list), sep="\n")
+            raise
         # While the volume is open: a client of a server is down as soon as it is closed.
         out, advised, away = kept_out(volume.graph), await advice(volume.graph), _away(volume.graph)
         missing = missing_children(await present_state(volume.graph))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import attrs
 
-from volgraph.graph import ROOT_GFID, Gfid, Graph, State
+from volgraph.graph import ROOT_GFID, Call, Gfid, Graph, Loc, State, Translator, fan_out
 from volgraph.graph.lazy_attrs import define
 
 from .. import directories
@@ -124,6 +124,7 @@ class Rounds:
             for afr in mirrors_up(self.graph):
                 await self._heal(afr, verify and number == 0, found)
             found.healed += self._healed_by_others(found.healed)
+            _keep_name_changes(report, found)
             report.healed += found.healed
             report.pending, report.split_brain, report.failed = found.pending, found.split_brain, found.failed
             if not found.healed:
@@ -173,6 +174,14 @@ class Rounds:
         return bool(item.conflicts or not only)
 
 
+def _keep_name_changes(before: HealReport, now: HealReport) -> None:
+    """A directory that is not healed gets a new item in each round. That must tell what earlier rounds did, too."""
+    items = {item.gfid: item for item in now.items}
+    for old in (*before.pending, *before.split_brain, *before.failed):
+        if (new := items.get(old.gfid)) is not None:
+            new.removed, new.came_back = old.removed + new.removed, old.came_back + new.came_back
+
+
 async def _goals(volume: VolumeAttributes, path: StrPath) -> list[Goal]:
     """The object at a path, and everything below it.
 
@@ -184,10 +193,19 @@ async def _goals(volume: VolumeAttributes, path: StrPath) -> list[Goal]:
         iatt = await volume._find(path, follow=False)
     except OSError as error:
         above, name = os.path.split(os.fsencode(path).rstrip(b"/"))
-        if error.errno != errno.EIO or not name:
+        if error.errno not in (errno.EIO, errno.ENOENT) or not name:
             raise
-        return [((await volume._find(above or b"/", follow=True)).gfid, name)]
+        place = Loc(parent=(await volume._find(above or b"/", follow=True)).gfid, name=name)
+        if error.errno == errno.ENOENT and not await _is_in_conflict(volume.graph, place):
+            raise
+        return [(place.parent, name)]
     return [(gfid, b"") for gfid in await objects_below(volume.graph, iatt)]
+
+
+async def _is_in_conflict(graph: Graph, place: Loc) -> bool:
+    """A unify cannot enter a name at which the copies of its mirror differ, so the volume does not show it."""
+    outcomes = await fan_out(mirrors_up(graph), Translator.lookup, Call(pid=-1), place)
+    return any(outcome.errno == errno.EIO for outcome in outcomes)
 
 
 async def _let_unify_heal(volume: VolumeAttributes) -> None:

@@ -1,11 +1,11 @@
 """Names that not every copy has."""
 
+import os
 import shutil
 from pathlib import Path
 
 import pytest
 
-import volgraph
 from tests.acceptance.copies.histories import (
     SAVING,
     Save,
@@ -20,7 +20,6 @@ from tests.acceptance.copies.histories import (
     refused,
     synced,
 )
-from volgraph.translators import Posix
 
 
 @pytest.mark.parametrize("full", [False, True], ids=["after it was seen", "by a full heal"])
@@ -281,8 +280,6 @@ def test_removing_the_old_place_of_a_folder_that_was_moved_by_hand_spares_the_ne
     (one / new).parent.mkdir(exist_ok=True)
     (one / "inbox/job").rename(one / new)
     (one / new / "y").write_bytes(b"new")
-    with volgraph.open_sync(Posix(moved, directory=str(one))) as disk:
-        disk.stat(new)  # from now on the disk finds it by its gfid
     with mirror(a, b) as vol:
         if by == "listing":
             vol.rmtree("/inbox")
@@ -291,6 +288,23 @@ def test_removing_the_old_place_of_a_folder_that_was_moved_by_hand_spares_the_ne
                 vol.write_bytes("/inbox/job/x", b"another one")
             vol.rmdir("/inbox")
     assert healed(a, b, full=True) == {f"{new}/x": b"photo", f"{new}/y": b"new"}
+
+
+@pytest.mark.parametrize("moved", "ab")
+def test_folders_that_were_moved_into_each_other_by_hand_stand_at_one_place(moved: str, a: Path, b: Path) -> None:
+    with mirror(a, b) as vol:
+        for path in ("/one", "/two/three", "/four", "/removed/deep"):
+            vol.makedirs(path)
+            vol.write_bytes(f"{path}/x", b"photo")
+    disk = a if moved == "a" else b
+    os.renames(disk / "one", disk / "four/new/one")
+    os.renames(disk / "two", disk / "four/other/two")
+    (disk / "four/new").rename(disk / "four/other/two/three/new")
+    shutil.rmtree(disk / "removed")
+    with mirror(a, b) as vol:
+        assert [vol.exists(path) for path in ("/two/three", "/one", "/removed/deep/x")] == [False, False, True]
+    paths = ("four/x", "four/other/two/three/x", "four/other/two/three/new/one/x", "removed/deep/x")
+    assert healed(a, b, full=True) == dict.fromkeys(paths, b"photo")
 
 
 @pytest.fixture

@@ -128,3 +128,13 @@ async def test_a_disk_that_is_not_accepted_changes_nothing(folder: Path) -> None
     with pytest.raises(OSError, match="b is kept out: it is not complete"):
         async with volgraph.open(mirror(folder)):
             pass
+
+
+async def test_two_copies_that_each_miss_changes_of_the_other_work_together(folder: Path) -> None:
+    async with volgraph.open(afr := mirror(folder)):
+        for child in (0, 1):
+            await afr.known.filling.note_behind(child, [1 - child])
+    async with volgraph.open(afr := mirror(folder)) as volume:
+        assert await volume.read_bytes("/f") == b"new"
+        assert (await volume.heal()).clean
+        assert not afr.known.filling.marks

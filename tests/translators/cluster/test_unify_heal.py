@@ -9,7 +9,7 @@ import pytest
 from tests.translators.cluster.test_unify_away import ALL, but, filled
 from tests.translators.cluster.unify_bench import Bench, Disks, breaches, unified
 from volgraph.commands.found_lines import found_lines, is_left
-from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, Translator
+from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, NewAttributes, Translator
 from volgraph.shell_words import SpecWords
 from volgraph.translators.cluster.unify.known_disks import NOT_MOUNTED
 from volgraph.translators.cluster.unify.looking_over import Finding, LookingOver
@@ -141,7 +141,8 @@ async def test_of_two_copies_with_the_same_bytes_one_goes_and_others_wait_for_a_
     async with unified(disks=disks) as bench:
         for name, data in (("on0", b"on0"), ("d/on0", b"differs")):
             above = (await bench.find("d")).gfid if "/" in name else ROOT_GFID
-            await write_on(bench.gates[1], above, "on0", data, (await bench.find(name)).gfid)
+            await write_on(bench.gates[1], above, "on0", data, (file := await bench.find(name)).gfid)
+            await bench.gates[1].setattr(CALL, Loc(file.gfid), NewAttributes(mode=file.mode & 0o777))
         (double,) = await healed(bench)
         assert double == Finding("double", b"/d/on0", ("c0", "c1"), double.note)
         assert re.fullmatch(r"c0 has the one that is read; c0: 5 bytes of [\d: -]+; c1: 7 bytes of .+", double.note)

@@ -6,19 +6,23 @@ import errno
 import random
 import shutil
 import subprocess
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import anyio
 import pytest
 
 import volgraph
 from tests.translators.cluster.unify_bench import Disks, Plan, error_of, unified
+from volgraph import Volume
 from volgraph.graph import ROOT_LOC
 from volgraph.healing.decisions import accept, forget
 from volgraph.healing.unified import look_over
 from volgraph.testing.time.loop import run
 from volgraph.translators import Afr, Posix, Unify
+from volgraph.translators.cluster.unify.looking_over import LookingOver
 from volgraph.translators.cluster.unify.milestones import FIRST_SECONDS, Notes
 
 
@@ -383,3 +387,81 @@ async def test_a_folder_that_both_copies_of_a_mirror_have_got_alone_is_no_confli
         assert (await vol.heal()).clean
         assert not await look_over(vol.graph)
         assert sorted(await vol.listdir("new")) == ["without-c.a", "without-d.a"]
+
+
+async def on_both_disks_without_names(
+    folder: Path, make: Callable[[Volume], Awaitable[None]], change: Callable[[Volume], Awaitable[None]]
+) -> None:
+    """What is made at `x.a` moves to b, and is changed there. Then a is restored and accepted, and the names are
+    lost."""
+    async with volgraph.open(pool(folder)) as vol:
+        await make(vol)
+        await vol.rename("x.a", "x.b")
+    backup(folder, "a")
+    async with volgraph.open(spec := pool(folder)) as vol:
+        await spec.balance()
+        await change(vol)
+    swap(folder, "a")
+    async with volgraph.open(pool(folder)) as vol:
+        await accept(vol.graph, "a")
+    shutil.rmtree(folder / "names")
+
+
+async def write_long_ago(vol: Volume) -> None:
+    await vol.write_bytes("x.a", b"old")
+    await vol.utime("x.a", (1e9, 1e9))
+
+
+async def replace(vol: Volume) -> None:
+    await vol.unlink("x.b")
+    await vol.write_bytes("x.b", b"new")
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("change", [lambda vol: vol.write_bytes("x.b", b"new"), replace], ids=["edited", "replaced"])
+async def test_a_new_namespace_shows_the_later_file(tmp_path: Path, change) -> None:
+    await on_both_disks_without_names(tmp_path, write_long_ago, change)
+    await adopt(pool(tmp_path))
+    async with volgraph.open(pool(tmp_path)) as vol:
+        assert await vol.read_bytes("x.b") == b"new"
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("what", ["mode or owner", "extended attributes"])
+async def test_a_double_with_other_attributes_is_left_to_a_person(tmp_path: Path, what: str) -> None:
+    async def change(vol: Volume) -> None:
+        await (vol.chmod("x.b", 0o600) if "mode" in what else vol.setxattr("x.b", "user.tag", b"1"))
+
+    await on_both_disks_without_names(tmp_path, write_long_ago, change)
+    mode = (tmp_path / "b/x.b").stat().st_mode
+    async with volgraph.open(pool(tmp_path)) as vol:
+        assert f"the same bytes, but other {what}" in (await look_over(vol.graph, adopt=True))[-1].note
+        assert not await look_over(vol.graph, "x.b", keep="b")
+        assert (await vol.stat("x.b")).st_mode == mode
+        assert await vol.listxattr("x.b") == ([] if "mode" in what else ["user.tag"])
+
+
+@pytest.mark.anyio
+async def test_a_symlink_does_not_stay_on_two_disks(tmp_path: Path) -> None:
+    await on_both_disks_without_names(tmp_path, lambda vol: vol.symlink("there", "x.a"), lambda vol: vol.lstat("x.b"))
+    assert on_disk(tmp_path / "a") == on_disk(tmp_path / "b") == {"x.b"}
+    await adopt(pool(tmp_path))
+    assert on_disk(tmp_path / "a") ^ on_disk(tmp_path / "b") == {"x.b"}
+
+
+@pytest.mark.anyio
+async def test_a_heal_that_is_broken_off_leaves_the_older_files_to_the_next(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await write(pool(tmp_path), x_b=b"old")
+    backup(tmp_path, "b")
+    await write(pool(tmp_path), x_b=b"newer")
+    swap(tmp_path, "b")
+    async with volgraph.open(pool(tmp_path)) as vol:
+        await accept(vol.graph, "b")
+        with monkeypatch.context() as patch:
+            patch.setattr(LookingOver, "_put_in_place", AsyncMock(side_effect=InterruptedError))
+            with pytest.raises(InterruptedError):
+                await look_over(vol.graph)
+        assert [each.kind for each in await look_over(vol.graph)] == ["older"]
+        assert not await look_over(vol.graph)

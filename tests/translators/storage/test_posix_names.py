@@ -264,8 +264,9 @@ async def test_a_directory_replaced_by_a_symlink_behind_the_brick_is_not_entered
     async with running(root, mode) as hand:
         folder = await hand.dir(b"d")
         await hand.dir(b"inner", parent=folder)
-    os.rename(root / "d", root / "moved")
+    os.rename(root / "d", tmp_path / "moved")
     os.symlink(outside, root / "d")
+    os.symlink(tmp_path, root / "above")
     async with running(root, mode) as hand:
         with fails(errno.ESTALE):
             hand.brick.lookup(Call(), Loc(parent=folder, name=b"canary"))

@@ -4,9 +4,11 @@ has the name, the stray gets another one."""
 from __future__ import annotations
 
 import stat
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 
-from volgraph.graph import Gfid, Iatt, Loc, Translator
+from volgraph.graph import NULL_GFID, Entry, Gfid, Iatt, Loc, Translator
 from volgraph.graph.whole_listing import entries_of
 
 from . import access_lists
@@ -20,6 +22,28 @@ from .same_files import beside_known_file
 from .strays import free_name
 
 TARGET_BYTES_MAX = 4096
+
+
+def present_ones_first(
+    members: Members, there: Mapping[Translator, Mapping[bytes, Entry]]
+) -> Iterator[tuple[Translator, bytes, Entry]]:
+    """The entries of the children in one directory. Of several at one name, the first is to get it.
+
+    Of one file on several disks, that is the version that was written last. While a lost namespace is built anew, it is
+    the later one of different files, too, but none of a disk that is known to be older. For all else the order of the
+    children counts."""
+    by_name = defaultdict[bytes, list[tuple[Translator, Entry]]](list)
+    for child, entries in there.items():
+        for name, entry in entries.items():
+            by_name[name].append((child, entry))
+    for name, found in by_name.items():
+        files = {child: each.iatt for child, each in found if each.iatt and each.iatt.gfid != NULL_GFID}
+        is_one = len({iatt.gfid for iatt in files.values()}) == 1
+        older = () if is_one else members.older
+        if older is not None and len(files) == len(found) and not any(iatt.is_dir for iatt in files.values()):
+            ranks = {child: (child.name in older, -iatt.mtime_ns) for child, iatt in files.items()}
+            found.sort(key=lambda each: ranks[each[0]])
+        yield from ((child, name, entry) for child, entry in found)
 
 
 async def adopt_file(members: Members, child: Translator, loc: Loc) -> str:

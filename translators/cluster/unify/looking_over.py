@@ -22,7 +22,7 @@ from volgraph.graph.whole_listing import entries_of
 
 from ..file_names import is_kept_version
 from . import directory_heal
-from .adopting import adopt_copy, adopt_directory, adopt_file, holder_of_original
+from .adopting import adopt_copy, adopt_directory, adopt_file, holder_of_original, present_ones_first
 from .copying import clear_staging
 from .hidden import STAGING, is_hidden
 from .holders import find
@@ -34,15 +34,15 @@ from .lost_namespace import is_empty
 from .members import Members
 from .mirrors_below import why_maybe_old
 from .misplaced_directories import MisplacedDirectories
-from .paying import is_at, pay
+from .paying import is_at, mode_and_owner, pay
 from .relocating import only_mover
-from .same_files import have_same_bytes
+from .same_files import difference
 from .strays import DIRECTORY, free_names, is_of_disk
 from .transaction import read_settled
 
 WALKS_MAX = 4
 """A walk is repeated after it has moved directories, but not for ever: programs may keep renaming them."""
-FOUND_ONCE = ("adopted", "empty", "older")
+FOUND_ONCE = ("adopted", "empty")
 """The findings that a second walk does not make again."""
 
 
@@ -84,6 +84,8 @@ class LookingOver:
     """How many files have too few copies."""
     _elsewhere: dict[Gfid, list[tuple[Translator, Loc, bytes]]] = attrs.field(factory=dict)
     """Where children have files that the namespace has under another name: the child, the place and its path."""
+    _older: dict[Gfid, tuple[Loc, Label, Translator]] = attrs.field(factory=dict)
+    """Files that have gone back in time. Their labels are written last: a heal that is killed before has named none."""
     _misplaced: MisplacedDirectories = attrs.field(init=False)
     _decided: set[Gfid] = attrs.field(factory=set)
     """Doubles with several names of which the version on `keep` counts. It does so under all these names."""
@@ -108,13 +110,16 @@ class LookingOver:
             self._report("failed", self.below, note=f"the names are not compared with the disks, as {why}")
             return self.found
         if is_new and members.doubtful:
-            await self._walk(self._adopt_from_the_others)
+            await self._walk(self._adopt_directories)
         await self._compare_all()
         if self.change:
             await pay(members)  # directories that were missing are there
         await self._put_in_place()
         await self._enter_further_names()
         await self._leave_notes()
+        for gfid, (loc, label, holder) in self._older.items() if self.change else ():
+            with suppress(OSError):
+                await self._relabel(gfid, loc, label, holder)
         return self.found
 
     async def _walk(self, visit: Callable[[Gfid, bytes], Awaitable[list[tuple[Gfid, bytes]]]]) -> None:
@@ -190,15 +195,16 @@ class LookingOver:
 
     # --- one directory -----------------------------------------------------------------------------------------------
 
-    async def _adopt_from_the_others(self, directory: Gfid, path: bytes) -> list[tuple[Gfid, bytes]]:
-        """A namespace is built from the children that are not `doubtful` first. An old disk would put directories back
-        to where they were, and give the names to old files. What fails here is met again by the next walk."""
+    async def _adopt_directories(self, directory: Gfid, path: bytes) -> list[tuple[Gfid, bytes]]:
+        """A namespace gets the directories of the children that are not `doubtful` first. An old disk would put them
+        back to where they were. What fails here is met again by the next walk."""
         members, there = self.members, dict[Translator, dict[bytes, Entry]]()
         with suppress(OSError):
             for child in members.children_up:
                 if child.name not in members.doubtful:
                     with suppress(FileNotFoundError):
-                        there[child] = await self._entries(child, directory)
+                        entries = await self._entries(child, directory)
+                        there[child] = {name: each for name, each in entries.items() if each.kind == DIRECTORY}
             await self._enter_strays(directory, path, await self._names(directory), there)
             names = await self._names(directory)
             return [(iatt.gfid, _inside(path, name)) for name, (iatt, _) in names.items() if iatt.is_dir]
@@ -283,16 +289,21 @@ class LookingOver:
                 self._too_few += self.has_too_few(holders[0], loc.name)
             if label is not None and labelled is holders[0] and _is_older(held, label):
                 self._report("older", path, holders, f"{_version(held)}; the volume had {_version(label)}")
-            if (
+                self._older[iatt.gfid] = loc, label, holders[0]
+            elif (
                 label is None
                 or labelled is not holders[0]
                 or (label.size, label.mtime_ns) != (held.size, held.mtime_ns)
             ):
-                async with locked(members, (loc,)):
-                    if await label_of(members, iatt.gfid) == label:  # else the file has just moved
-                        await write_label(members, iatt.gfid, holders[0], held)
+                await self._relabel(iatt.gfid, loc, label, holders[0])
         elif not members.children_away:
             self._missing[iatt.gfid] = loc, path, label
+
+    async def _relabel(self, gfid: Gfid, loc: Loc, before: Label | None, holder: Translator) -> None:
+        members = self.members
+        async with locked(members, (loc,)):
+            if await label_of(members, gfid) == before:  # else the file has just moved
+                await write_label(members, gfid, holder, (await holder.lookup(members.own_call(), Loc(gfid))).iatt)
 
     async def _named_by_label(self, loc: Loc, iatt: Iatt, labelled: Translator) -> bool:
         """Give the file this name on the child of its label, if it has others there. A mover was killed between two of
@@ -311,26 +322,30 @@ class LookingOver:
     async def _join(
         self, loc: Loc, path: bytes, gfid: Gfid, kept: Translator, holders: Sequence[Translator], decided: bool
     ) -> None:
-        """A file is on several children. Copies with the same bytes as the one that counts are removed. Others are
-        removed only if a person has `decided` about this very file."""
-        members, differing = self.members, list[Translator]()
+        """A file is on several children. Copies that are like the one that counts are removed. Others are removed only
+        if a person has `decided` about this very file."""
+        members, differing = self.members, dict[Translator, str]()
         async with locked(members, (loc,)):
             if not await is_at(members, kept, gfid, loc):
                 return  # it has just moved
             for child in holders:
                 if child is kept:
                     continue
-                if self.change and (decided or await have_same_bytes(members, kept, gfid, child, gfid)):
+                what = "" if decided or not self.change else await difference(members, gfid, kept, child)
+                if self.change and not what:
                     await child.unlink(members.own_call(), loc)
                 else:
-                    differing.append(child)
+                    differing[child] = what
             if self.change:
-                await write_label(members, gfid, kept, (await kept.lookup(members.own_call(), loc)).iatt)
+                held = (await kept.lookup(members.own_call(), loc)).iatt
+                await write_label(members, gfid, kept, held)
+                if decided and not held.is_symlink:
+                    await members.namespace.setattr(members.own_call(), Loc(gfid), mode_and_owner(held))
         if differing:
             versions = [await self._version_on(child, loc) for child in (kept, *differing)]
-            self._report(
-                "double", path, (kept, *differing), "; ".join([f"{kept.name} has the one that is read", *versions])
-            )
+            others = [f"the same bytes, but other {what}" for what in set(differing.values()) - {"", "bytes"}]
+            note = "; ".join([f"{kept.name} has the one that is read", *sorted(others), *versions])
+            self._report("double", path, (kept, *differing), note)
 
     async def _version_on(self, child: Translator, loc: Loc) -> str:
         """What a person chooses by."""
@@ -347,32 +362,31 @@ class LookingOver:
     ) -> bool:
         """Report what only a child has, or adopt it. True if something was adopted."""
         adopted = False
-        for child, entries in there.items():
-            for name, entry in entries.items():
-                known, gfid = names.get(name), _gfid(entry)
-                if known is not None and (
-                    known[0].gfid == gfid or (known[0].is_dir and entry.kind == DIRECTORY and not gfid)
-                ):
-                    continue
-                loc, at = Loc(parent=directory, name=name), _inside(path, name)
-                if loc == STAGING or (known is None and is_of_disk(loc)):
-                    continue
-                if known is not None and entry.iatt is None and await self._is_listed_blindly(child, loc, known[0]):
-                    continue
-                if gfid and await is_at(self.members, self.members.namespace, gfid, Loc(gfid)):
-                    if entry.kind == DIRECTORY:
-                        self._misplaced.found[child, gfid] = loc
-                    else:
-                        self._elsewhere.setdefault(gfid, []).append((child, loc, at))
-                elif self._is_wanted(at) and (self.adopt or (self.change and is_kept_version(name))):
-                    adopt = adopt_directory if entry.kind == DIRECTORY else adopt_file
-                    try:
-                        self._report("adopted", at, (child,), await adopt(self.members, child, loc))
-                        adopted = True
-                    except OSError as error:
-                        self._report("failed", at, (child,), str(error))
+        for child, name, entry in present_ones_first(self.members, there):
+            known, gfid = names.get(name), _gfid(entry)
+            if known is not None and (
+                known[0].gfid == gfid or (known[0].is_dir and entry.kind == DIRECTORY and not gfid)
+            ):
+                continue
+            loc, at = Loc(parent=directory, name=name), _inside(path, name)
+            if loc == STAGING or (known is None and is_of_disk(loc)):
+                continue
+            if known is not None and entry.iatt is None and await self._is_listed_blindly(child, loc, known[0]):
+                continue
+            if gfid and await is_at(self.members, self.members.namespace, gfid, Loc(gfid)):
+                if entry.kind == DIRECTORY:
+                    self._misplaced.found[child, gfid] = loc
                 else:
-                    self._report("stray", at, (child,), "another object has this name" if known is not None else "")
+                    self._elsewhere.setdefault(gfid, []).append((child, loc, at))
+            elif self._is_wanted(at) and (self.adopt or (self.change and is_kept_version(name))):
+                adopt = adopt_directory if entry.kind == DIRECTORY else adopt_file
+                try:
+                    self._report("adopted", at, (child,), await adopt(self.members, child, loc))
+                    adopted = True
+                except OSError as error:
+                    self._report("failed", at, (child,), str(error))
+            else:
+                self._report("stray", at, (child,), "another object has this name" if known is not None else "")
         return adopted
 
     async def _is_listed_blindly(self, child: Translator, loc: Loc, known: Iatt) -> bool:

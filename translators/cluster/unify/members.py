@@ -105,6 +105,8 @@ class Members:
         """By the name of a child that is up and takes no part, the reason."""
         self.doubtful: Collection[str] = ()
         """While the namespace is built anew: the names of the children that may be old states of themselves."""
+        self.older: Collection[str] | None = None
+        """Those that are known to be. None: this program has built no lost namespace anew."""
         self.namespace_trusted = False
         """True once the namespace is known not to be lost (see lost_namespace.py)."""
         self.owner_salt = b""

@@ -134,6 +134,7 @@ def find_older(members: Members, numbers: Mapping[Translator, int]) -> None:
             "old versions, or ones that were deleted since",
             *(members.name, child.name),
         )
+    members.older = [child.name for child in older]
     members.doubtful = [child.name for child in older or (single if len(single) < len(numbers) else ())]
 
 

@@ -8,6 +8,7 @@ from volgraph.graph.in_full import read_in_full
 from .holders import find
 from .intents import Unsettled
 from .members import Members
+from .paying import mode_and_owner
 
 PIECE_BYTES = 1 << 20
 
@@ -22,6 +23,23 @@ async def have_same_bytes(members: Members, one: Translator, gfid: Gfid, other: 
         if not data:
             return True
         offset += len(data)
+
+
+async def difference(members: Members, gfid: Gfid, one: Translator, other: Translator) -> str:
+    """For people: in what two children differ that have the same file. "" if in nothing but times."""
+    call, loc = members.own_call(), Loc(gfid)
+    first, second = [(await child.lookup(call, loc)).iatt for child in (one, other)]
+    if first.is_file and not await have_same_bytes(members, one, gfid, other, gfid):
+        return "bytes"
+    if mode_and_owner(first) != mode_and_owner(second):
+        return "mode or owner"
+    ours, theirs = [await _xattrs_of_users(members, child, loc) for child in (one, other)]
+    return "extended attributes" if ours != theirs else ""
+
+
+async def _xattrs_of_users(members: Members, child: Translator, loc: Loc) -> dict[str, bytes]:
+    values = (await child.getxattr(members.own_call(), loc, None)).values
+    return {key: value for key, value in values.items() if key.startswith(("user.", "system."))}
 
 
 async def beside_known_file(members: Members, child: Translator, loc: Loc, stray: Iatt) -> str:

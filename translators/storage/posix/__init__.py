@@ -19,6 +19,7 @@ They work on a `Brick` (brick.py): an open directory, in which objects are found
     opening, owner              opening a brick directory, and holding it
     owners_disk, copied_brick   root in a user's brick; a brick that was copied from another disk
     places, handles             where an object is, and the way there from its gfid
+    moved_directories           finds directories again that a person has moved
     metadata, sidecar, times    what is kept of each object, on the file or in a database
     marks, disk_index           the objects that replication has to heal
     missed_record               the names that changed while another copy was away

@@ -23,6 +23,7 @@ from .last_equal import LastEqualOnDisk
 from .marks import Marks
 from .metadata import InodeMetadata
 from .missed_record import RecordOnDisk
+from .moved_directories import MovedDirectories
 from .owner import Owner
 from .places import Found, itself, where
 from .reserve import Reserve
@@ -69,6 +70,7 @@ class Brick:
     reserve: Reserve = attrs.field(init=False)
     handles: Handles = attrs.field(init=False)
     directories: Directories = attrs.field(init=False)
+    moved: MovedDirectories = attrs.field(init=False)
     opens: dict[Gfid, int] = attrs.field(factory=dict, init=False)
     """How many open files each object has."""
     unlinked: set[Gfid] = attrs.field(factory=set, init=False)
@@ -89,6 +91,7 @@ class Brick:
         self.last_equal = LastEqualOnDisk(self.disk, self.fd, self.has)
         self.handles = Handles(self.disk, self.fd)
         self.directories = Directories(self.disk, self.root_fd)
+        self.moved = MovedDirectories(self)
 
     def close(self) -> None:
         """Give the directory back. Callers close their own descriptors first."""
@@ -154,6 +157,17 @@ class Brick:
     def directory(self, gfid: Gfid) -> int:
         """An open descriptor of a directory, to be used at once and not closed. ESTALE; ENOTDIR; EINVAL the null
         gfid."""
+        fd = self.directories.known(gfid)
+        if fd is not None:
+            return fd
+        try:
+            return self._enter(gfid)
+        except OSError as error:
+            if error.errno != errno.ESTALE or not self.moved.search_for(gfid):
+                raise
+        return self._without_search(gfid)
+
+    def _without_search(self, gfid: Gfid) -> int:
         fd = self.directories.known(gfid)
         return self._enter(gfid) if fd is None else fd
 
@@ -281,7 +295,7 @@ class Brick:
             return True
         known: os.stat_result | None = None
         with suppress(OSError):
-            known = self.disk.fstat(self.directory(gfid))
+            known = self.disk.fstat(self._without_search(gfid))
         if known is not None and known.st_nlink and known.st_ino != found.st.st_ino:
             return False
         if known is not None and not known.st_nlink:
@@ -291,7 +305,7 @@ class Brick:
         self.directories.stands(gfid, place, found.st)
         self._handle_made(parent, gfid, found)
         self.metadata.after_rename(attrs.evolve(found, gfid=gfid), found.where, place, place)
-        if former is not None:
+        if former is not None and not self.moved.follows_a_crash:
             self.metadata.set(gfid, found.where, MOVED_BY_HAND_KEY, b"%d" % found.st.st_ctime_ns)
         return True
 

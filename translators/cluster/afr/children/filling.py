@@ -114,6 +114,13 @@ class Filling:
         return news
 
     @property
+    def behind_each_other(self) -> frozenset[int]:
+        """The marked copies, if they miss only what one of them has. They must take part, or no heal could end that."""
+        names = {self._afr.copies.name_of(child) for child in self.marks}
+        are_so = all(mark.is_behind and mark.sources and names.issuperset(mark.sources) for mark in self.marks.values())
+        return frozenset(self.marks if are_so else ())
+
+    @property
     def advice(self) -> str:
         """Which copies are not complete, and the command that goes on with them; "" if all are.
 

@@ -109,10 +109,12 @@ def admit(
     gone_back: Collection[int] = (),
     unfilled: Mapping[int, str] = MappingProxyType({}),
     replaced: Mapping[int, str] = MappingProxyType({}),
+    whole_together: frozenset[int] = frozenset(),
 ) -> Admission:
     """Decide which children take part. `names` are the names of all children; `serving` take part already; `new_ids`
     are given out if this is the first use; `gone_back` are older states of themselves; `unfilled` are not complete, and
-    why (see `filling`); `replaced` were replaced by a disk that is here, too, or may have been (see `rivals`)."""
+    why (see `filling`); `replaced` were replaced by a disk that is here, too, or may have been (see `rivals`);
+    `whole_together` miss nothing but each other's changes."""
     ids = _ids_of_first_use(identities, len(names), new_ids)
     if ids is not None:
         return _first_use(identities, ids, serving)
@@ -122,7 +124,7 @@ def admit(
     reasons = {child: _why_not(names, child, identities, admitted) for child in identities if child not in admitted}
     reasons |= {child: replaced[child] for child in out - older}
     reasons |= dict.fromkeys(older, "it is an older state of itself: restored from a backup?")
-    if admitted <= unfilled.keys():
+    if admitted <= unfilled.keys() and not (whole_together and whole_together <= admitted):
         reasons |= {child: unfilled[child] for child in admitted}
         return Admission(frozenset(), reasons, gone_back=older, unfilled=admitted)
     return Admission(admitted, reasons, gone_back=older)

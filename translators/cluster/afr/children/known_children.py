@@ -427,7 +427,8 @@ class KnownChildren:
                     older.setdefault(child, REPLACED)
             if not serving:  # else the others keep it out
                 older |= dict.fromkeys(self._of_another_mirror(identities), ANOTHER_MIRROR)
-            self._admission = admit(names, identities, serving, new_ids, gone_back, unfilled, older)
+            together = self.filling.behind_each_other
+            self._admission = admit(names, identities, serving, new_ids, gone_back, unfilled, older, together)
             for identity in filter(None, map(identities.get, self._admission.admitted)):
                 self._ids_used.update(identity.everyone)
         admission = self._admission

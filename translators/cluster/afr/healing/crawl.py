@@ -34,7 +34,7 @@ from volgraph.graph import (
     copies_below,
     fail,
 )
-from volgraph.graph.errors import DAMAGED
+from volgraph.graph.errors import DAMAGED, CopiesDiffer
 from volgraph.graph.lazy_attrs import define
 
 from ..changelog import ZEROS, Kind
@@ -94,6 +94,7 @@ AFTER_ACCEPT_MAX = 100
 """So many heals are kept for the command that has accepted a copy: it may have been killed."""
 OTHERS_SECONDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
 """The pauses of a heal that a person has asked for, if all that is left is in the hands of another program's healer."""
+PLACING_ROUNDS = 3
 PAUSE_SECONDS, PAUSE_SECONDS_MAX = 1.0, 600.0
 """The pause of the background heal after an error. It doubles with each further error, up to the second value."""
 
@@ -824,15 +825,19 @@ class Crawler:
 
     async def settle_place(self, parent: Gfid, directory: Gfid) -> bool:
         """The same for a directory that copies have at different places. Until it has one place, what a caller removes
-        at the old one would go from the new one, too."""
+        at the old one would go from the new one, too. EIO: it takes a heal of everything."""
         run = Run()
         changed = await self._settle(run, parent)
-        if directory not in without_place(run):
-            return changed
-        for child in sorted(self.afr.copies.up):
-            for above in reversed(await way_up(self.afr, run, child, directory)):
+        for _ in range(PLACING_ROUNDS):  # its new parent may have moved, too
+            if directory not in without_place(run):
+                return changed
+            unplaced, run.with_two_places, changed = sorted(without_place(run)), set(), True
+            ways = [await way_up(self.afr, run, *each) for each in product(sorted(self.afr.copies.up), unplaced)]
+            for above in dict.fromkeys(above for way in ways for above in reversed(way)):
                 await self._settle(run, above)
-        await self._settle(run, parent)
+            await self._settle(run, parent)
+        if directory in without_place(run):
+            raise CopiesDiffer(f"{self.afr.name}: the copies have this directory at different places")
         return True
 
     async def _settle(self, run: Run, directory: Gfid, name: bytes = b"", frees: bool = False) -> bool:
