@@ -26,6 +26,7 @@ from tests.translators.cluster.bench import (
 )
 from tests.translators.cluster.identity_bench import disks
 from tests.translators.cluster.identity_bench import mirror as known_mirror
+from tests.translators.cluster.lock_play import in_virtual_time
 from volgraph.graph import Call, Fd, Flock, Loc, LockCommand, NewAttributes, fail
 from volgraph.graph.seams import Clock
 from volgraph.translators.cluster.afr.changelog import Kind
@@ -245,6 +246,25 @@ async def test_clients_change_a_file_while_the_batch_is_synced() -> None:
 
 
 @pytest.mark.usefixtures("made_whole")
+@in_virtual_time
+async def test_a_file_that_a_client_changes_without_the_copy_that_has_just_got_it_leaves_no_version_beside() -> None:
+    async with clients() as (one, other):
+        other.switches[1].turn(False)
+        for data in (OLD, WEEK):
+            await write_all(other, data)
+            await anyio.sleep(60)
+        gate = Gate(one.switches[1], "fsync")
+        async with anyio.create_task_group() as group:
+            group.start_soon(afr_of(one).heal)
+            await gate.arrival()
+            await write_all(other, NEW)
+            await anyio.sleep(60)
+            gate.open()
+
+        await healed(one)
+        assert contents(one, 0) == contents(one, 1) == {NEW}
+
+
 async def test_sixteen_writers_beside_a_heal() -> None:
     async with clients(2, 3) as (one, two):
         await behind(one)

@@ -38,7 +38,7 @@ from volgraph.graph.missed import EVERY_COPY, MISSED_KEY, Missed, copy_tag, ours
 from volgraph.graph.stamps import stamped
 from volgraph.translators.cluster.synced_root import NEVER_SYNCED
 
-from ..changelog import ZEROS, Kind, packed, taken_back
+from ..changelog import ZEROS, Kind, packed, taken_back, unpacked
 from ..locks.child_locks import InodeLock
 from ..locks.held import given
 from ..on_record import NO_RECORD
@@ -291,9 +291,17 @@ class Batch:
         if self.afr.copies.generation != self._began:
             return []  # a child went or came: it may have lost its power, and with it what was written before the sync
         files = await self._each(files, self._take_back)
+        await self._each(list(filter(self._has_missed_more_since_made, files)), self._say_it_is_ours)
         for file in files:
             self.afr.copies.ask_again(file.healing.gfid)
         return [file.healing for file in await self._synced(files, _that_blamed)]
+
+    def _has_missed_more_since_made(self, file: SmallFile) -> bool:
+        """After the marks were taken back. The record then still tells what a copy held before it was made anew, and
+        the next heal would take its bytes for a person's."""
+        keys, copies = self.afr.copies.keys, file.healing.copies
+        made = [keys.pending[child] for child in file.need.sinks if copies[child].record.was_made_whole]
+        return any(unpacked(each.reply.values.get(key))[Kind.DATA] for each in file.answers for key in made)
 
     async def _synced(self, files: list[SmallFile], which: Callable[[SmallFile], Collection[int]]) -> list[SmallFile]:
         """Put the files on the disks of these children."""
