@@ -20,6 +20,8 @@ from tests.acceptance.copies.histories import (
     refused,
     synced,
 )
+from volgraph.translators.cluster.afr.healing import crawl
+from volgraph.translators.cluster.afr.healing.deadlocks import way_up
 
 
 @pytest.mark.parametrize("full", [False, True], ids=["after it was seen", "by a full heal"])
@@ -305,6 +307,21 @@ def test_folders_that_were_moved_into_each_other_by_hand_stand_at_one_place(move
         assert [vol.exists(path) for path in ("/two/three", "/one", "/removed/deep/x")] == [False, False, True]
     paths = ("four/x", "four/other/two/three/x", "four/other/two/three/new/one/x", "removed/deep/x")
     assert healed(a, b, full=True) == dict.fromkeys(paths, b"photo")
+
+
+def test_a_folder_that_a_heal_moves_while_its_old_path_is_looked_up_is_gone_from_there(
+    a: Path, b: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def after_a_heal(afr, *args):
+        await afr.heal(full=True)
+        return await way_up(afr, *args)
+
+    with mirror(a, b) as vol:
+        vol.mkdir("/old")
+    os.renames(a / "old", a / "made/old")
+    monkeypatch.setattr(crawl, "way_up", after_a_heal)
+    with mirror(a, b) as vol, pytest.raises(FileNotFoundError):
+        vol.write_bytes("/old/y", b"")
 
 
 @pytest.fixture

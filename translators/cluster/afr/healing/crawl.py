@@ -43,7 +43,7 @@ from ..reads.listing import ASIDE, entries_of, inside
 from ..replica_set import ReplicaSet
 from .at_work import AtWork
 from .contents import keep_edits
-from .deadlocks import choose_leaders, homes_of, way_up, without_place
+from .deadlocks import choose_leaders, forget_those_that_have_left, homes_of, way_up, without_place
 from .examining import examine_contents
 from .faults import Faults
 from .healing import (
@@ -836,6 +836,7 @@ class Crawler:
             for above in dict.fromkeys(above for way in ways for above in reversed(way)):
                 await self._settle(run, above)
             await self._settle(run, parent)
+            await forget_those_that_have_left(self.afr, run)
         if directory in without_place(run):
             raise CopiesDiffer(f"{self.afr.name}: the copies have this directory at different places")
         return True

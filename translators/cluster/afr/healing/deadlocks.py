@@ -19,11 +19,19 @@ from ..reads.inspecting import look
 from ..reads.listing import ASIDE
 from ..replica_set import ReplicaSet
 from .healing import Run
+from .whereabouts import stands
 
 
 def without_place(run: Run) -> set[Gfid]:
     """The objects that the last pass could not put at one place."""
     return {gfid for _, gfid in run.strays} | run.with_two_places
+
+
+async def forget_those_that_have_left(afr: ReplicaSet, run: Run) -> None:
+    """Another heal may have moved an object that this one has found at a wrong place."""
+    for (child, gfid), place in list(run.strays.items()):
+        if not await stands(afr.children[child], afr.copies.own_call(), place, gfid):
+            del run.strays[child, gfid]
 
 
 async def homes_of(afr: ReplicaSet, run: Run, objects: Iterable[tuple[int, Gfid]]) -> set[Gfid]:

@@ -31,12 +31,12 @@ class Whereabouts:
             if fresh or child not in self._known:
                 self._known[child] = await _walk(child, call)
             place = self._known[child].get(gfid)
-            if place is not None and await _stands(child, call, place, gfid):
+            if place is not None and await stands(child, call, place, gfid):
                 return place
         raise fail(errno.ENOENT, f"{child.name} has no name for {gfid.text}")
 
 
-async def _stands(child: Translator, call: Call, place: Loc, gfid: Gfid) -> bool:
+async def stands(child: Translator, call: Call, place: Loc, gfid: Gfid) -> bool:
     try:
         return (await child.lookup(call, place)).iatt.gfid == gfid
     except OSError:
