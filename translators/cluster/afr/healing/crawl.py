@@ -95,6 +95,7 @@ AFTER_ACCEPT_MAX = 100
 OTHERS_SECONDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
 """The pauses of a heal that a person has asked for, if all that is left is in the hands of another program's healer."""
 PLACING_ROUNDS = 3
+"""How often a lookup heals the directories above one that was moved by hand."""
 PAUSE_SECONDS, PAUSE_SECONDS_MAX = 1.0, 600.0
 """The pause of the background heal after an error. It doubles with each further error, up to the second value."""
 
