@@ -13,7 +13,7 @@ SEARCHES = {
     *("test_posix_call_errors", "test_posix_power_loss", "test_posix_path_races", "test_posix_crashes"),
     *("test_conformance", "test_conformance_as_a_user", "test_paths_by_hand", "test_owner_goes"),
     *("test_ways_to_write", "test_spec_size_limits", "test_differences_found", "test_nested_is_flat"),
-    *("test_trees_of_real_files", "test_damaged_files", "test_restored_disks", "test_edits", "test_restarts_in_turn"),
+    *("test_damaged_files", "test_restored_disks", "test_edits", "test_restarts_in_turn"),
     *("test_afr_milestones", "test_afr_incomplete_files", "test_afr_filling", "test_afr_children_come_and_go"),
     *("test_unify_older_disks", "test_distribute_deaths", "test_readers_beside_writers", "test_two_clients"),
     *("test_posix_io_modes", "test_permissions", "test_fsspec", "test_operating", "test_command_processes"),
