@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-SEARCHES = {
+LONG_FILES = {
     *("test_afr_sweep", "test_afr_chains_sweep", "test_simulate", "test_lock_histories", "test_like_a_directory"),
     *("test_afr_cancellation", "test_afr_laggards", "test_afr_healing_many_files", "test_afr_stale_copies"),
     *("test_unify_failures", "test_unify_races", "test_distribute_two_clients", "test_distribute_random"),
@@ -38,10 +38,10 @@ def one_in(number: int, cases: Iterable[Any]) -> list[Any]:
 
 
 def leave_to_the_rest(items: Iterable[pytest.Item]) -> None:
-    """Of each test in `SEARCHES`, `make test` runs one case in four, and `make test-rest` the others."""
+    """Of each test in `LONG_FILES`, `make test` runs one case in four, and `make test-rest` the others."""
     seen = Counter[str]()
     for item in items:
-        if item.path.stem in SEARCHES and not any(map(item.get_closest_marker, ("soak", "interop"))):
+        if item.path.stem in LONG_FILES and not any(map(item.get_closest_marker, ("soak", "interop"))):
             test = item.nodeid.partition("[")[0]
             if seen[test] % 4:
                 item.add_marker(pytest.mark.rest)

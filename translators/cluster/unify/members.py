@@ -70,7 +70,7 @@ class Members:
         self.open_files: dict[Gfid, set[Fd]] = {}
         """The fds of each file that are open through the unify."""
         self.written: set[Gfid] = set()
-        """Files that were written and not flushed: their labels are out of date."""
+        """Files that were written and not flushed: their labels may be out of date."""
         self.filled = Counter[Translator]()
         """By child, the bytes of files that were written and flushed since the free space was asked."""
         self.last_size = 0

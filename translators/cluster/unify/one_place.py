@@ -60,7 +60,7 @@ class OnePlace(Translator):
         return at_fd(self.members, call, fd, wind)
 
     def _writing(self, call: Call, fd: Fd, wind: Wind[R]) -> Awaitable[R]:
-        """The same for a change of the contents. The next flush then writes the label."""
+        """The same for a change of the contents. The next flush or fsync then writes the label."""
         self.members.written.add(fd.gfid)
         return at_fd(self.members, call, fd, wind)
 

@@ -1,4 +1,4 @@
-"""Tells by the time of a file that somebody has changed it unseen, even if the bytes are the same again."""
+"""A file's mtime shows a change that `survives` has not followed, even if the bytes are the same again."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 
 class Stamps:
-    """Has the time of the last change that was seen, by inode."""
+    """Remembers the mtime of each file after the last change that was followed."""
 
     def __init__(self, utime: Callable[..., None]) -> None:
         self._utime = utime
@@ -24,5 +24,5 @@ class Stamps:
         self._times[st.st_ino] = st.st_mtime_ns
 
     def has(self, st: os.stat_result) -> bool:
-        """Nobody has made or changed this file unseen."""
+        """True if the file still has the mtime that is remembered."""
         return self._times.get(st.st_ino) == st.st_mtime_ns

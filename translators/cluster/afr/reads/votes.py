@@ -95,7 +95,7 @@ async def was_moved_by_hand(
 
 async def _stands_beside(afr: ReplicaSet, gfid: Gfid, loc: Loc, children: Collection[int]) -> bool:
     """True if one of these children has the object at another name of the same directory. The directory is listed for
-    this, because a brick finds a directory by its gfid only after a lookup by its name."""
+    this, because not every brick finds a renamed directory by its gfid before its new name is looked up."""
     for child in sorted(children):
         try:
             beside = await list_directory(afr.children[child], afr.copies.own_call(), loc.parent)
