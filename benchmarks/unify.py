@@ -3,7 +3,9 @@ the file system of a disk takes most of the time of a create."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from stat import S_IFREG
 from tempfile import TemporaryDirectory
@@ -11,15 +13,17 @@ from tempfile import TemporaryDirectory
 import attrs
 
 from benchmarks import fops
-from benchmarks.measure import Case, Scale, by_turns
+from benchmarks.measure import Case, Scale, Series, by_turns
 from benchmarks.names import in_memory
 from benchmarks.stacks import Stack, running
 from benchmarks.tables import Row, Table, at_most
-from volgraph.graph import ROOT_GFID, Fd, Loc
+from benchmarks.trees import took
+from volgraph.graph import ROOT_GFID, Fd, Loc, Translator
 from volgraph.translators import Posix, Unify
 
 BRICK = "storage/posix"
 FEW, USUAL, MANY = 2, 4, 32
+TURNS = 5
 LISTED = 200
 """Names in the folder that is listed."""
 LISTING_BYTES = 1 << 17
@@ -56,12 +60,33 @@ async def unify(scale: Scale) -> Table:
                     rows.append(at_most(bound, "cpu", name, four, BRICK, peer))
                 if make in (fops.create, listing, missing):
                     rows.append(at_most(1.25, "cpu", f"{name}, {MANY} children", all_of_them, f"{FEW} children", two))
+    rows += await new_names(scale)
     about = f"a unify over {USUAL} local disks and a namespace, beside one of these disks (CPU time)"
     return Table("cluster/unify", about, "cpu", rows)
 
 
+async def new_names(scale: Scale) -> list[Row]:
+    """A large folder, listed by a program that has just started."""
+    kinds: list[Callable[[Path], Translator]] = [_brick, *(partial(_pool, count=each) for each in (FEW, USUAL, MANY))]
+    found = [Series() for _ in kinds]
+    with TemporaryDirectory(prefix="volgraph-bench-", dir=in_memory()) as folder:
+        for turn in range(1 + min(scale.turns, TURNS)):
+            for number, (kind, series) in enumerate(zip(kinds, found, strict=True)):
+                async with running(kind(Path(folder, str(number)))) as stack:
+                    if not turn:
+                        await _fill(stack, scale.calls)
+                        continue
+                    series.add(*await took(listing(stack).run(1), scale.calls))
+    peer, two, four, all_of_them = found
+    name = f"a name in a first listing of {scale.calls}"
+    return [
+        at_most(2.5, "cpu", name, four, BRICK, peer),
+        at_most(1.25, "cpu", f"{name}, {MANY} children", all_of_them, f"{FEW} children", two),
+    ]
+
+
 def _brick(directory: Path) -> Posix:
-    directory.mkdir(parents=True)
+    directory.mkdir(parents=True, exist_ok=True)
     return Posix(directory.name, directory=str(directory))
 
 
@@ -70,8 +95,8 @@ def _pool(directory: Path, count: int) -> Unify:
     return Unify("pool", disks, namespace=_brick(directory / "names"))
 
 
-async def _fill(stack: Stack) -> None:
-    for number in range(LISTED):
+async def _fill(stack: Stack, files: int = LISTED) -> None:
+    for number in range(files):
         stack.top.release(await stack.create(b"listed-%d" % number))
 
 

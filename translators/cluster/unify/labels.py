@@ -7,7 +7,7 @@ import struct
 from contextlib import suppress
 from functools import lru_cache
 
-from volgraph.graph import Fd, Gfid, Iatt, Loc, LookedUp, Translator
+from volgraph.graph import Fd, Gfid, Iatt, Loc, LookedUp, Translator, Xdata
 from volgraph.graph.lazy_attrs import define
 
 from .members import Members
@@ -36,7 +36,11 @@ class Label:
     @classmethod
     def of(cls, members: Members, entry: LookedUp) -> Label | None:
         """The label of a stand-in. None if there is none, or if a later version of volgraph has written it."""
-        raw = bytes((entry.xdata or {}).get(members.keys.label) or b"")
+        return cls.among(members, entry.xdata or {})
+
+    @classmethod
+    def among(cls, members: Members, xattrs: Xdata) -> Label | None:
+        raw = bytes(xattrs.get(members.keys.label) or b"")
         if len(raw) != _LABEL.size or raw[0] != _VERSION:
             return None
         _, disk, size, mtime_ns = _LABEL.unpack(raw)

@@ -1,8 +1,11 @@
-"""Listings: the namespace has all names, so none is ever missing; the holders have the attributes of the files."""
+"""Listings: the namespace has all names, so none is ever missing; the holders have the attributes of the files.
+
+Each file is asked for at one child, however many there are. Its label says at which, unless that is known already.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from stat import S_IFDIR
 from typing import Any
@@ -22,40 +25,102 @@ from volgraph.graph import (
     fan_out,
     wind,
 )
+from volgraph.graph.lazy_attrs import define
 from volgraph.graph.whole_listing import LISTING_BYTES
 
 from .hidden import listed
+from .labels import Label
 from .members import Members, for_one_node
 from .verdict import merged, only_holder
 
 AT_ONCE_MAX = 64
 """How many entries are looked up at the same time."""
-WORTH_LISTING, WORTH_LISTING_HERE = 4, 12
-"""With so many files for each child, a listing of the children takes less than a question about each file. The second
-number is for disks of this program's own whose files are known."""
+WORTH_LISTING = 4
+"""With so many files for each child, a listing of the children takes less than a lookup of each file."""
 _KIND = 0o170000
 """The bits of a mode that tell the type."""
 
 
+@define(eq=False)
+class Wanted:
+    """A file whose attributes are still to be found."""
+
+    entry: Entry
+    holder: Translator | None
+    """None: all children have to be asked."""
+    coming: Awaitable[Attributes] | None = None
+    """The answer of the holder, if it was asked already."""
+
+
 async def readdirp(members: Members, call: Call, fd: Fd, size: int, offset: int) -> Entries:
-    """An entry comes without attributes if its holder is down, or if no child or two children have the file. A lookup
-    of the name then says why."""
-    page = await listed(members.namespace.readdirp, call, fd, size, offset)
-    asking = for_one_node(call)
-    # Only a directory that fits into one page: the children have its names in another order.
-    held = await _held(members, asking, fd.gfid, page.entries) if page.end and not offset else {}
-    left = _without_attributes(page.entries, held)
+    """An entry comes without attributes if its holder is down, or does not have the file. A lookup of the name then
+    says why."""
+    directory, since = members.inodes[fd.gfid], members.leases.number
+    asking, labelled = for_one_node(call), dict[Gfid, Translator]()
+    if directory.holders_known:
+        page = await listed(members.namespace.readdirp, call, fd, size, offset)
+    else:
+        for_labels = call.with_xdata({**(call.xdata or {}), members.keys.label: 0, members.keys.intent: 0})
+        page = await listed(members.namespace.readdirp, for_labels, fd, size, offset)
+        labelled = _take_labels(members, page.entries)
+    left = _from_own_disks(members, asking, page.entries, labelled)
+    directory.holders_known = not labelled and all(each.holder is not None for each in left)
+    if left and page.end and not offset:  # only a directory that fits into one page: the children have another order
+        left = _from_listings(left, await _held(asking, fd.gfid, _worth_listing(members, left)))
     for start in range(0, len(left), AT_ONCE_MAX):
-        asked = [(entry, _asked(members, asking, fd.gfid, entry)) for entry in left[start : start + AT_ONCE_MAX]]
+        asked = [(each.entry, _asked(members, asking, fd.gfid, each)) for each in left[start : start + AT_ONCE_MAX]]
         for entry, answers in asked:
-            if answers is not None:
-                await _take(entry, answers)
+            await _take(entry, answers)
+    for entry in page.entries if labelled else ():
+        if entry.iatt is not None and entry.iatt.gfid in labelled:
+            members.remember_place(entry.iatt.gfid, labelled[entry.iatt.gfid], since)
     return page
 
 
-async def _held(members: Members, call: Call, directory: Gfid, entries: Sequence[Entry]) -> Mapping[bytes, Entry]:
-    """What the holders of these files have in the directory, as far as their listings tell it."""
-    children = _worth_listing(members, entries)
+def _take_labels(members: Members, entries: Sequence[Entry]) -> dict[Gfid, Translator]:
+    """The holders of the files of which none is known yet. A file with an intent may be on its way to another one."""
+    by_disk = {members.disk_of(child): child for child in _taking_part(members)}
+    holders = dict[Gfid, Translator]()
+    for entry in entries:
+        told, entry.xdata = entry.xdata, members.without_own(entry.xdata)
+        if not told or entry.iatt is None or members.known_place(gfid := entry.iatt.gfid) is not None:
+            continue
+        label = None if members.keys.intent in told or gfid in members.journal.under_way else Label.among(members, told)
+        if label is not None and label.disk in by_disk:
+            holders[gfid] = by_disk[label.disk]
+    return holders
+
+
+def _from_own_disks(
+    members: Members, call: Call, entries: Sequence[Entry], labelled: Mapping[Gfid, Translator]
+) -> list[Wanted]:
+    """Give the files their attributes that are on disks of this program's own. Returns the other files.
+
+    Such a disk finds a gfid faster than a name, and answers at once. A server would answer less."""
+    left, known_lease, own_disks = list[Wanted](), members.known_lease, members.own_disks
+    for entry in entries:
+        iatt = entry.iatt
+        if iatt is None or iatt.st.st_mode & _KIND == S_IFDIR:
+            continue  # the namespace's attributes are enough
+        lease = known_lease(iatt.gfid)
+        holder = labelled.get(iatt.gfid) if lease is None else lease.place
+        if holder is None or holder not in own_disks:
+            left.append(Wanted(entry, holder))
+            continue
+        try:
+            answer = holder.stat(call, Loc(iatt.gfid))
+        except OSError:
+            _give(entry, None)
+            continue
+        if isinstance(answer, ReadyReply):
+            _give(entry, answer.value)
+        else:
+            left.append(Wanted(entry, holder, members.tasks.coming(answer)))
+    return left
+
+
+async def _held(call: Call, directory: Gfid, children: Sequence[Translator]) -> Mapping[bytes, Entry]:
+    """What these children have in the directory, as far as their listings tell it."""
     fd = Fd(directory, is_dir=True)
     opened = [each.child for each in await fan_out(children, Translator.opendir, call, Loc(directory), fd) if each.ok]
     try:
@@ -76,61 +141,38 @@ async def _held(members: Members, call: Call, directory: Gfid, entries: Sequence
     return held
 
 
-def _worth_listing(members: Members, entries: Sequence[Entry]) -> Sequence[Translator]:
-    """The children that may have files of this directory; none if there are too few files for each."""
-    children, places, files = _taking_part(members), set[Translator](), 0
-    enough = WORTH_LISTING_HERE if members.is_alone else WORTH_LISTING
-    for entry in entries:
-        if entry.iatt is None or entry.iatt.is_dir:
-            continue
-        files += 1
-        if len(places) < len(children):
-            place = members.known_place(entry.iatt.gfid)
-            if place is None:
-                places, enough = set(children), WORTH_LISTING
-            else:
-                places.add(place)
-        elif files >= enough * len(children):
-            return children
-    return [child for child in children if child in places] if files >= enough * len(places) else []
+def _worth_listing(members: Members, files: Sequence[Wanted]) -> Sequence[Translator]:
+    """The children that may have these files; none if there are too few files for each."""
+    holders = [each.holder for each in files if each.coming is None]
+    places = set(holders)
+    children = [child for child in _taking_part(members) if child in places or None in places]
+    return children if len(holders) >= WORTH_LISTING * len(children) else []
 
 
 def _taking_part(members: Members) -> Sequence[Translator]:
     return [child for child in members.children if child.name not in members.kept_out]
 
 
-def _without_attributes(entries: Sequence[Entry], held: Mapping[bytes, Entry]) -> Sequence[Entry]:
-    """Give the entries the attributes that the holders have listed. Returns the other files."""
+def _from_listings(files: Sequence[Wanted], held: Mapping[bytes, Entry]) -> list[Wanted]:
+    """Give the files the attributes that the children have listed. Returns the others."""
     left = []
-    for entry in entries:
-        iatt = entry.iatt
-        if iatt is None or (kind := iatt.st.st_mode & _KIND) == S_IFDIR:
-            continue  # the namespace's attributes are enough
-        there = held.get(entry.name)
-        if there is None or (file := there.iatt) is None or file.gfid != iatt.gfid or file.st.st_mode & _KIND != kind:
-            left.append(entry)
+    for each in files:
+        entry, there = each.entry, held.get(each.entry.name)
+        iatt, file = entry.iatt, None if there is None or each.coming is not None else there.iatt
+        if there is None or iatt is None or file is None or file.gfid != iatt.gfid or file.kind != iatt.kind:
+            left.append(each)
         else:
             entry.iatt, entry.xdata = merged(iatt, file), there.xdata
     return left
 
 
-def _asked(members: Members, call: Call, directory: Gfid, entry: Entry) -> Answers[Any] | None:
-    """Ask for the file of an entry: its holder if that is known, otherwise all children. None: the answer has come."""
-    assert entry.iatt is not None
-    holder = members.known_place(entry.iatt.gfid)
-    if holder is None or not members.is_alone:
-        children = _taking_part(members) if holder is None else (holder,)
-        return wind(children, Translator.lookup, call, Loc(parent=directory, name=entry.name))
-    try:  # a disk finds a gfid faster than a name; a server would answer less
-        answer = holder.stat(call, Loc(entry.iatt.gfid))
-    except OSError:
-        entry.iatt = entry.xdata = None
-        return None
-    if isinstance(answer, ReadyReply):
-        _give(entry, answer.value)
-        return None
+def _asked(members: Members, call: Call, directory: Gfid, file: Wanted) -> Answers[Any]:
+    """Ask for a file: its holder if that is known, otherwise all children."""
+    if file.holder is None or file.coming is None:
+        children = _taking_part(members) if file.holder is None else (file.holder,)
+        return wind(children, Translator.lookup, call, Loc(parent=directory, name=file.entry.name))
     answers: Answers[Any] = Answers()
-    answers.expect(holder, answer)
+    answers.expect(file.holder, file.coming)
     return answers
 
 
@@ -147,7 +189,7 @@ async def _take(entry: Entry, answers: Answers[Any]) -> None:
 def _give(entry: Entry, held: LookedUp | Attributes | None) -> None:
     """Give an entry the attributes of its file; none if it has another type there than in the namespace."""
     iatt = entry.iatt
-    if iatt is None or held is None or held.iatt.kind != iatt.kind:
+    if iatt is None or held is None or (held.iatt.st.st_mode ^ iatt.st.st_mode) & _KIND:
         entry.iatt = entry.xdata = None
     else:
         entry.iatt, entry.xdata = merged(iatt, held.iatt), held.xdata

@@ -44,6 +44,8 @@ class InodeState:
     the lease is held: then no file moves to another child."""
     compared: int = -1
     """Of a directory: the generation in which the copies on the children were last compared with the namespace."""
+    holders_known: bool = False
+    """Of a directory: the last part of a listing needed no labels, so the next one does not ask for them."""
     has_intent: bool = False
     """A change of the object's names is under way, or was left in the middle."""
 
@@ -118,6 +120,12 @@ class Members:
     def is_alone(self) -> bool:
         """Do all changes on the members go through this unify? Then nothing that it knows can be outdated."""
         return reached_only_through(self.unify) and not any(node.remote for node in children_first(self.unify))
+
+    @cached_property
+    def own_disks(self) -> Collection[Translator]:
+        """The children that are one disk each, if no other program uses any member."""
+        single = {child for child in self.children if all(len(node.below) < 2 for node in children_first(child))}
+        return single if self.is_alone else ()
 
     @cached_property
     def tasks(self) -> Tasks:
