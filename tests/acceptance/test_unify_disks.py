@@ -65,6 +65,50 @@ def test_an_empty_mount_point_gets_no_file(folder: Path) -> None:
     assert on_b(folder) == []
 
 
+@pytest.mark.parametrize("first", ["read", "listing", "heal"])
+@pytest.mark.parametrize("backup", [False, True], ids=["by a rename over it", "with a backup"])
+def test_a_file_that_is_saved_anew_on_its_disk_is_the_file(folder: Path, backup: bool, first: str) -> None:
+    name = on_b(folder)[0]
+    with volgraph.open_sync(joined(folder)) as volume:
+        volume.read_bytes(name)
+        if backup:
+            (folder / "b" / name).rename(folder / "b" / f"{name}~")
+        (folder / "b" / "saving").write_bytes(b"saved anew")
+        (folder / "b" / "saving").chmod(0o640)
+        (folder / "b" / "saving").rename(folder / "b" / name)
+        if first == "listing":
+            assert {entry.name: entry.stat().st_size for entry in volume.scandir("/")}[name] == len(b"saved anew")
+        if first != "heal":
+            assert volume.read_bytes(name) == b"saved anew"
+        found = volume._portal.call(look_over, volume.graph)
+        told = [("adopted", f"/{name}")] * (first == "heal") + [("stray", f"/{name}~")] * backup
+        assert sorted((each.kind, each.path.decode()) for each in found) == told
+        assert (volume.read_bytes(name), volume.stat(name).st_mode & 0o777) == (b"saved anew", 0o640)
+        assert len(volume.listdir("/")) == 10
+    assert not backup or (folder / "b" / f"{name}~").read_bytes() == name.encode()
+
+
+def test_a_stray_does_not_take_the_name_that_a_file_got_while_its_disk_was_away(folder: Path) -> None:
+    name = on_b(folder)[0]
+    (folder / "b" / "new").write_bytes(b"a stray")
+    (folder / "b").rename(folder / "away")
+    with volgraph.open_sync(joined(folder)) as volume:
+        volume.rename(name, "/new")
+    (folder / "away").rename(folder / "b")
+    with volgraph.open_sync(joined(folder)) as volume:
+        assert volume.read_bytes("/new") == name.encode()
+        volume.heal()
+    assert (folder / "b" / "new.from-b").read_bytes() == b"a stray"
+
+
+def test_a_stray_on_another_disk_does_not_take_the_name_of_a_file(folder: Path) -> None:
+    name = on_b(folder)[0]
+    (folder / "a" / name).write_bytes(b"a stray")
+    with volgraph.open_sync(joined(folder)) as volume:
+        assert [each.kind for each in volume._portal.call(look_over, volume.graph)] == ["stray"]
+        assert volume.read_bytes(name) == name.encode()
+
+
 SPEC = """\
 volume a
   type storage/posix

@@ -45,6 +45,7 @@ when a child or the namespace was replaced
     looking_over         `volgraph heal` compares the namespace with the children
     misplaced_directories  and moves directories that a child has under an old path
     adopting             what only a child has is entered into the namespace
+    saved_anew           and so is a file that a person has saved anew on its disk
 
 what an afr above a unify asks for
     missed               the record of what other copies missed

@@ -50,14 +50,14 @@ async def adopt_file(members: Members, child: Translator, loc: Loc) -> str:
     """Returns the new name, or "" if it has kept its own. A file that the volume has already is entered, too: it may be
     the only backup that a person has."""
     async with locked(members, (loc,)):
-        iatt = await _with_gfid(members, child, loc)
+        iatt = await with_gfid(members, child, loc)
         if await is_at(members, members.namespace, iatt.gfid, loc):
             return ""  # a program has made the file just now
         place, how = await _free_place(members, child, loc), ""
         if place != loc:
             how = await beside_known_file(members, child, loc, iatt)
             await child.rename(members.own_call(), loc, place)
-        await _enter(members, child, place, iatt)
+        await enter(members, child, place, iatt)
     if place == loc:
         return ""
     return f"as {place.name.decode(errors='replace')}{how and f', {how}'}"
@@ -100,7 +100,7 @@ async def adopt_directory(members: Members, child: Translator, loc: Loc) -> str:
         try:
             known = (await members.namespace.lookup(call, loc)).iatt
         except FileNotFoundError:
-            iatt = await _with_gfid(members, child, loc)
+            iatt = await with_gfid(members, child, loc)
             making = members.own_call({"gfid-req": iatt.gfid})
             await members.namespace.mkdir(making, loc, stat.S_IMODE(iatt.mode), 0)
             await members.namespace.setattr(call, Loc(iatt.gfid), mode_and_owner(iatt))
@@ -109,7 +109,7 @@ async def adopt_directory(members: Members, child: Translator, loc: Loc) -> str:
         if known.is_dir:
             await _join_directories(members, child, loc, known)
             return "joined"
-        await _with_gfid(members, child, loc)
+        await with_gfid(members, child, loc)
         place = await _free_place(members, child, loc)
         await child.rename(call, loc, place)
     await adopt_directory(members, child, place)
@@ -130,7 +130,7 @@ async def _join_directories(members: Members, child: Translator, loc: Loc, known
     await child.rmdir(call, aside)
 
 
-async def _with_gfid(members: Members, child: Translator, loc: Loc) -> Iatt:
+async def with_gfid(members: Members, child: Translator, loc: Loc) -> Iatt:
     """The attributes of an object, which gets a gfid if it has none."""
     return (await child.lookup(members.own_call({"gfid-req": members.unify.seams.new_gfid()}), loc)).iatt
 
@@ -147,7 +147,7 @@ async def _names(members: Members, node: Translator, directory: Gfid) -> set[byt
     return {entry.name for entry in await entries_of(node, members.own_call(), directory)}
 
 
-async def _enter(members: Members, child: Translator, loc: Loc, iatt: Iatt) -> None:
+async def enter(members: Members, child: Translator, loc: Loc, iatt: Iatt) -> None:
     """Make the stand-in. A second name of a file that was entered before is a link."""
     namespace, call = members.namespace, members.own_call()
     with suppress(FileNotFoundError):

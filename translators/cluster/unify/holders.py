@@ -46,6 +46,8 @@ class Found:
     """Every child is sure to lack the file."""
     twins: Sequence[Translator] = ()
     """The children that have the file, if there are several."""
+    replaced_on: Translator | None = None
+    """The child that should have the file, if it has an object without a gfid at its name (see saved_anew.py)."""
 
     label: Label | None = None
     """Of a file: what the namespace says of its disk and its length."""
@@ -225,15 +227,20 @@ async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp)
         attempts.append((members.ask_children, Loc(entry.iatt.gfid)))
     gfid = entry.iatt.gfid
     trouble: OSError | None = None
+    replaced_on = None
     for ask, asked in attempts:
         outcomes = await ask(Translator.lookup, call, asked)
+        if entry.iatt.is_file and any(each.child is known and each.errno == errno.ENODATA for each in outcomes):
+            replaced_on = known
         try:
             holder = only_holder(gfid, outcomes)
             if holder is not None:
-                return Found(entry, holder.child, of_same_type(entry.iatt, holder), asked.named, label=label)
+                held = of_same_type(entry.iatt, holder)
+                return Found(entry, holder.child, held, asked.named, replaced_on=replaced_on, label=label)
         except OSError as error:
             trouble = error
             having = [each.child for each in outcomes if each.value is not None and each.value.iatt.gfid == gfid]
             if having:
                 return Found(entry, trouble=trouble, twins=having if len(having) > 1 else (), label=label)
-    return Found(entry, trouble=trouble or lost(members, gfid), is_lost=trouble is None, label=label)
+    is_lost = trouble is None
+    return Found(entry, trouble=trouble or lost(members, gfid), is_lost=is_lost, replaced_on=replaced_on, label=label)

@@ -11,6 +11,7 @@ from stat import S_IFDIR
 from typing import Any
 
 from volgraph.graph import (
+    NULL_GFID,
     Answers,
     Attributes,
     Call,
@@ -63,7 +64,7 @@ async def readdirp(members: Members, call: Call, fd: Fd, size: int, offset: int)
         for_labels = call.with_xdata({**(call.xdata or {}), members.keys.label: 0, members.keys.intent: 0})
         page = await listed(members.namespace.readdirp, for_labels, fd, size, offset)
         labelled = _take_labels(members, page.entries)
-    left = _from_own_disks(members, asking, page.entries, labelled)
+    left = _from_own_disks(members, asking, fd.gfid, page.entries, labelled)
     directory.holders_known = not labelled and all(each.holder is not None for each in left)
     if left and page.end and not offset:  # only a directory that fits into one page: the children have another order
         left = _from_listings(left, await _held(asking, fd.gfid, _worth_listing(members, left)))
@@ -92,11 +93,11 @@ def _take_labels(members: Members, entries: Sequence[Entry]) -> dict[Gfid, Trans
 
 
 def _from_own_disks(
-    members: Members, call: Call, entries: Sequence[Entry], labelled: Mapping[Gfid, Translator]
+    members: Members, call: Call, directory: Gfid, entries: Sequence[Entry], labelled: Mapping[Gfid, Translator]
 ) -> list[Wanted]:
     """Give the files their attributes that are on disks of this program's own. Returns the other files.
 
-    Such a disk finds a gfid faster than a name, and answers at once. A server would answer less."""
+    Each is asked for by its name, as a person may have saved another file there. Such a disk mostly answers at once."""
     left, known_lease, own_disks = list[Wanted](), members.known_lease, members.own_disks
     for entry in entries:
         iatt = entry.iatt
@@ -108,7 +109,7 @@ def _from_own_disks(
             left.append(Wanted(entry, holder))
             continue
         try:
-            answer = holder.stat(call, Loc(iatt.gfid))
+            answer = holder.stat(call, Loc(NULL_GFID, directory, entry.name))
         except OSError:
             _give(entry, None)
             continue
@@ -187,9 +188,9 @@ async def _take(entry: Entry, answers: Answers[Any]) -> None:
 
 
 def _give(entry: Entry, held: LookedUp | Attributes | None) -> None:
-    """Give an entry the attributes of its file; none if it has another type there than in the namespace."""
+    """Give an entry the attributes of its file; none if the holder has another object at its name."""
     iatt = entry.iatt
-    if iatt is None or held is None or (held.iatt.st.st_mode ^ iatt.st.st_mode) & _KIND:
+    if iatt is None or held is None or held.iatt.gfid != iatt.gfid or (held.iatt.st.st_mode ^ iatt.st.st_mode) & _KIND:
         entry.iatt = entry.xdata = None
     else:
         entry.iatt, entry.xdata = merged(iatt, held.iatt), held.xdata

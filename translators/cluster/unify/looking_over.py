@@ -37,6 +37,7 @@ from .misplaced_directories import MisplacedDirectories
 from .paying import is_at, mode_and_owner, pay
 from .relocating import only_mover
 from .same_files import difference
+from .saved_anew import follow_saved_file
 from .strays import DIRECTORY, free_names, is_of_disk
 from .transaction import read_settled
 
@@ -373,7 +374,10 @@ class LookingOver:
                 continue
             if known is not None and entry.iatt is None and await self._is_listed_blindly(child, loc, known[0]):
                 continue
-            if gfid and await is_at(self.members, self.members.namespace, gfid, Loc(gfid)):
+            if known is not None and known[0].is_file and not gfid and await self._follows(child, loc, known[0].gfid):
+                self._report("adopted", at, (child,), "it was saved anew on that disk")
+                adopted = True
+            elif gfid and await is_at(self.members, self.members.namespace, gfid, Loc(gfid)):
                 if entry.kind == DIRECTORY:
                     self._misplaced.found[child, gfid] = loc
                 else:
@@ -388,6 +392,10 @@ class LookingOver:
             else:
                 self._report("stray", at, (child,), "another object has this name" if known is not None else "")
         return adopted
+
+    async def _follows(self, child: Translator, loc: Loc, gfid: Gfid) -> bool:
+        """Enter a file that was saved anew on its disk."""
+        return self.change and await follow_saved_file(self.members, child, loc, gfid)
 
     async def _is_listed_blindly(self, child: Translator, loc: Loc, known: Iatt) -> bool:
         """A mirror lists a file without attributes while its copies differ. It is the file of the namespace all the

@@ -54,7 +54,7 @@ from .copies_kept import has_too_few
 from .emptying import Moved, Report, balance, drain, undo_drain
 from .glancing import glance
 from .hidden import listed, refuse_reserved
-from .holders import Found, find, iatt_for
+from .holders import Found, asks_for_truth, find, iatt_for
 from .intents import Unsettled
 from .known_disks import accept, forget, known_names, next_step, note_too_few_copies
 from .looking import look_at_disks
@@ -66,6 +66,7 @@ from .new_files import Create, Mknod, Symlink
 from .one_place import OnePlace
 from .paying import is_at, pay
 from .policies import POLICIES, Policy, by_pattern, cases_of, group_for, near_first, policy_named, policy_names
+from .saved_anew import follow_saved_file
 from .schedulers import Scheduler
 from .transaction import change_names, read_settled
 from .using import Opened, closed, opened
@@ -401,6 +402,8 @@ class Unify(OnePlace):
             found = await find(self.members, call, loc)
         except Unsettled:
             found = await self._find_settled(call, loc)
+        if found.replaced_on is not None and not asks_for_truth(call):
+            found = await self._as_saved_anew(call, loc, found)
         if not found.is_dir:
             held = None if found.held is None else found.held.xdata
             return LookedUp(iatt_for(call, found), found.entry.postparent, merged_xdata(found.entry.xdata, held))
@@ -409,6 +412,14 @@ class Unify(OnePlace):
                 await directory_heal.compare(self.members, loc, found.entry.iatt)
         entry = LookedUp(found.entry.iatt, found.entry.postparent, self.members.without_own(found.entry.xdata))
         return await suspicion.shown(self.members, call, entry)
+
+    async def _as_saved_anew(self, call: Call, loc: Loc, found: Found) -> Found:
+        """What stands at a name after a file that a person has saved there was entered."""
+        assert found.replaced_on is not None
+        place = Loc(parent=loc.parent, name=loc.name)
+        with suppress(OSError):  # the names cannot be changed now: the next lookup tries again
+            await self.tasks.start(follow_saved_file(self.members, found.replaced_on, place, found.gfid))
+        return await self._find_settled(call, loc)
 
     async def _find_settled(self, call: Call, loc: Loc) -> Found:
         return await read_settled(self.members, lambda: find(self.members, call, loc))
