@@ -386,3 +386,23 @@ def test_no_edit_is_followed_while_a_copy_is_away(a: Path, b: Path, c: Path) -> 
     with away(c):
         assert conflicts(compared(a, b, c)) == ["/x"]
     assert healed(a, b, c) == {"x": b"old", "x.conflict-b": b"edited"}
+
+
+@pytest.mark.parametrize("names", ["x", "xyz"], ids=["by itself", "many at once"])
+def test_an_edit_is_followed_though_the_copy_has_missed_a_change_of_mode(a: Path, b: Path, names: str) -> None:
+    verified(a, b, **dict.fromkeys(names, b"old"))
+    in_place(b / "x", b"new")
+    rested(b / "x")
+    with away(b), mirror(a, b) as vol:
+        for name in names:
+            vol.chmod(name, 0o600)
+    assert healed(a, b) == {**dict.fromkeys(names, b"old"), "x": b"new"}
+    assert {(disk / name).stat().st_mode & 0o777 for disk in (a, b) for name in names} == {0o600}
+
+
+def test_a_time_that_the_volume_has_put_back_is_no_edit(a: Path, b: Path) -> None:
+    synced(a, b, x=b"old")
+    with away(b), mirror(a, b) as vol:
+        vol.utime("/x", (1000, 1000))
+    assert healed(a, b) == {"x": b"old"}
+    assert (b / "x").stat().st_mtime == 1000

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import time
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,9 @@ from tests.acceptance.copies.histories import (
     refused,
     synced,
 )
+from volgraph.graph import ROOT_GFID, Call
+from volgraph.graph.whole_listing import entries_of
+from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.healing import crawl
 from volgraph.translators.cluster.afr.healing.deadlocks import way_up
 
@@ -466,3 +470,120 @@ def test_an_edit_of_a_person_outlasts_a_new_time_and_a_removal(a: Path, b: Path)
         vol.utime("/f", (1e9, 1e9))
         vol.unlink("/f")
     assert healed(a, b) == {"f": b"a person's work"}
+
+
+# --- renamed or moved by hand, and changed through the volume --------------------------------------------------------
+
+
+@pytest.mark.parametrize("renamed_on", "ab")
+@pytest.mark.parametrize("new", ["a-backup", "z-backup"])
+def test_a_listing_gives_no_gfid_of_a_file_that_one_copy_has_at_another_name(
+    a: Path, b: Path, renamed_on: str, new: str
+) -> None:
+    """A mount would open it without a lookup, and write both files."""
+
+    async def attributes(afr: Afr) -> dict[bytes, bool]:
+        return {each.name: bool(each.iatt) for each in await entries_of(afr, Call(), ROOT_GFID, attributes=True)}
+
+    with mirror(a, b) as vol:
+        for name in ("/m", "/other"):
+            vol.write_bytes(name, b"precious")
+        disk = a if renamed_on == "a" else b
+        (disk / "m").rename(disk / new)
+        assert vol._portal.call(attributes, vol.graph.top) == {b"m": False, new.encode(): False, b"other": True}
+
+
+@pytest.mark.parametrize("new", ["a-backup", "z-backup"])
+def test_a_file_that_is_open_keeps_its_name_when_a_heal_finds_a_rename_by_hand(a: Path, b: Path, new: str) -> None:
+    with mirror(a, b) as vol:
+        vol.write_bytes("/m", b"precious")
+        with vol.open("/m", "r+b") as file:
+            time.sleep(0.02)  # the ctime of a disk is coarse
+            (b / "m").rename(b / new)
+            assert vol.heal(full=True).clean
+            file.write(b"new data")
+    assert healed(a, b) == {"m": b"new data", new: b"precious"}
+
+
+def test_a_lookup_sees_that_another_heal_has_parted_a_renamed_file(
+    a: Path, b: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settle = crawl.Crawler.settle
+
+    async def after_another_heal(self, *args, **kwargs) -> bool:
+        await settle(self, *args, **kwargs)
+        return await settle(self, *args, **kwargs)
+
+    synced(a, b, x=b"precious")
+    (b / "x").rename(b / "x.old")
+    monkeypatch.setattr(crawl.Crawler, "settle", after_another_heal)
+    with mirror(a, b) as vol:
+        vol.write_bytes("/x", b"new")
+    assert healed(a, b, full=True) == {"x": b"new", "x.old": b"precious"}
+
+
+@pytest.mark.parametrize("size", [8, 100_000], ids=["many at once", "by itself"])
+@pytest.mark.parametrize("new", ["d/0.old", "backup"], ids=["in its folder", "in another folder"])
+def test_what_was_renamed_on_a_disk_that_was_away_is_not_overwritten(a: Path, b: Path, new: str, size: int) -> None:
+    old, names = b"o" * size, [f"d/{number}" for number in range(3)]
+    with mirror(a, b) as vol:
+        vol.mkdir("/d")
+        for name in names:
+            vol.write_bytes(name, old)
+    (b / names[0]).rename(b / new)
+    with away(b), mirror(a, b) as vol:
+        for name in names:
+            vol.write_bytes(name, b"new")
+    with mirror(a, b) as vol:
+        assert vol.heal().clean
+    assert files(b) == {**dict.fromkeys(names, b"new"), new: old}
+    assert healed(a, b, full=True) == {**dict.fromkeys(names, b"new"), new: old}
+
+
+@pytest.mark.parametrize("new", ["keep", "other/keep"], ids=["in its folder", "in another folder"])
+def test_a_folder_that_was_renamed_on_a_disk_that_was_away_keeps_its_files(a: Path, b: Path, new: str) -> None:
+    with mirror(a, b) as vol:
+        vol.makedirs("/trip/day")
+        vol.mkdir("/other")
+        for name in ("/trip/1", "/trip/day/2", "/other/3"):
+            vol.write_bytes(name, b"photo")
+    (b / "trip").rename(b / new)
+    with away(b), mirror(a, b) as vol:
+        vol.rmtree("/trip")
+    assert healed(a, b, full=True) == dict.fromkeys((f"{new}/1", f"{new}/day/2", "other/3"), b"photo")
+
+
+@pytest.mark.parametrize("looked_at", [False, True])
+def test_a_folder_that_was_moved_out_of_a_brick_is_no_part_of_it(a: Path, b: Path, looked_at: bool) -> None:
+    names = ("trip/1", "trip/2", "trip/day/3")
+    with mirror(a, b) as vol:
+        vol.makedirs("/trip/day")
+        for name in names:
+            vol.write_bytes(name, b"photo")
+    archive = b.with_name("archive")
+    archive.mkdir()
+    (b / "trip").rename(archive / "trip")
+    if looked_at:
+        with mirror(a, b) as vol:
+            vol.listdir("/trip")
+    healed(a, b, full=True)
+    with mirror(a, b) as vol:
+        for name in names:
+            vol.write_bytes(name, b"new")
+    assert files(archive) == dict.fromkeys(names, b"photo")
+    assert healed(a, b) == dict.fromkeys(names, b"new")
+
+
+@pytest.mark.parametrize("moved_on", "ab")
+def test_files_that_were_moved_by_hand_into_a_new_folder_are_files_of_their_own(
+    a: Path, b: Path, moved_on: str
+) -> None:
+    synced(a, b, x=b"precious", y=b"precious")
+    disk = a if moved_on == "a" else b
+    (disk / "best").mkdir()
+    for name in "xy":
+        (disk / name).rename(disk / "best" / name)
+    healed(a, b, full=True)
+    with mirror(a, b) as vol:
+        vol.write_bytes("/x", b"new")
+    assert healed(a, b) == {"x": b"new", **dict.fromkeys(("y", "best/x", "best/y"), b"precious")}

@@ -68,7 +68,7 @@ def costs(bench: Bench, moment: list[int]) -> Counter[str]:
 @pytest.mark.parametrize(
     ("before", "whole", "a_file"),
     [
-        (OLD, True, "lookup 5 inodelk 8 getxattr 1 xattrop 4 ftruncate 1 writev 1 setattr 1 fsync 3"),
+        (OLD, True, "lookup 6 inodelk 8 getxattr 1 xattrop 4 ftruncate 1 writev 1 setattr 1 fsync 3"),
         (b"", False, "lookup 3 inodelk 8 mknod 1 xattrop 3 writev 1 setattr 1 fsync 2"),
         (b"", True, "lookup 1 inodelk 4 mknod 1 xattrop 2 fsync 2"),
     ],

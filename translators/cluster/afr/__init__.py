@@ -94,6 +94,7 @@ healing: how copies become equal again
     later_writes         what a person has written on a disk after a change of unknown outcome
     resolving            decides between versions, as a person says
     keeping, whereabouts    keep a person's version under another name
+    renamed_files        what a person has renamed on a disk that was away is not overwritten
     versions             where such versions are, so that a person hears of them
     below                heals split-brain in an afr below, where another child is right
     power_loss           heals suspects

@@ -41,6 +41,7 @@ from .examining import choose, examine_attributes, examine_contents, examine_tar
 from .healing import Healing, NotNow
 from .keeping import keep_bytes_beside
 from .later_writes import was_written_later
+from .renamed_files import require_same_name
 from .report import NOWHERE_WHOLE
 from .unbroken import require_time
 
@@ -85,6 +86,7 @@ async def heal_data(healing: Healing, found: Callable[[Gfid], None]) -> bool:
     sources, sinks = set(direction.sources), set(direction.sinks)
     source = min(sources)
     unkept = () if judged.split else direction.sinks  # `_decided` has kept what loses
+    await require_same_name(healing, source, unkept, found)
     edited = list[int]()
     if healing.in_doubt(Kind.DATA, sources):
         source = best_file(healing.copies, sources)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 from volgraph.graph import Gfid, Iatt, NewAttributes, Translator, fail
 from volgraph.graph.last_equal import LAST_EQUAL_KEY
-from volgraph.graph.missed import NOTHING, Missed, Stood, copy_tag, ours
+from volgraph.graph.missed import CLOCKS_DIFFER_NS, NOTHING, Missed, Stood, copy_tag, ours
 
 from ..changelog import Kind
 from ..copies import QUICK_BYTES_MAX, SAME_TIME_NS
@@ -30,7 +30,7 @@ from .comparing import (
     targets,
 )
 from .edits import access_that_counts, copies_that_count, remember, states_of
-from .healing import Healing, NotNow
+from .healing import Healing, NotNow, lacking
 from .keeping import replace_symlink
 from .notes import Seen, has_all
 from .report import difference
@@ -135,6 +135,17 @@ def was_changed_by_others(healing: Healing) -> bool:
     """Do the copies of a file differ in size or time, of which one has other users? These leave no marks."""
     files = {child: copy.iatt for child, copy in healing.copies.items() if copy.iatt.is_file}
     return not healing.afr.choice.shared.isdisjoint(files) and not healing.stand_ins and not _seem_alike(files)
+
+
+def may_hide_an_edit(healing: Healing) -> bool:
+    """Has a copy of a file a later time than a good one, though it has missed only changes of attributes? A person may
+    have written it. The heal would give it the old time, and nothing would show the edit any more."""
+    if healing.stand_ins or healing.marked(Kind.DATA):
+        return False
+    times = {child: copy.iatt.mtime_ns for child, copy in healing.found.items() if copy.iatt.is_file}
+    behind = lacking(healing.found)
+    good = [time for child, time in times.items() if child not in behind]
+    return bool(good) and any(times[child] > max(good) + CLOCKS_DIFFER_NS for child in behind & times.keys())
 
 
 def _seem_alike(iatts: Mapping[int, Iatt]) -> bool:

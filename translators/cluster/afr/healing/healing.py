@@ -153,6 +153,8 @@ class Run:
     made: dict[Gfid, set[int]] = attrs.field(factory=dict)
     """The empty files that this heal has made, and on which children. It is on record that the volume itself writes
     them."""
+    renamed: set[Gfid] = attrs.field(factory=set)
+    """Files that have waited for their directory, as a copy had them at another name (see `renamed_files`)."""
     makes_none_whole: bool = False
     """A brick has said that it cannot make a file together with its contents and marks."""
     out_of_reach: dict[Gfid, set[int]] = attrs.field(factory=dict)

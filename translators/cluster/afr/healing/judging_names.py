@@ -221,7 +221,7 @@ class Judge:
                 return True
             if missed_here and not missed_there:
                 continue
-            there, here = await self._moved_at(source, gfid), await self._moved_at(child, gfid)
+            there, here = await self.moved_at(source, gfid), await self.moved_at(child, gfid)
             if not (missed_here or there or source in self._current()):
                 continue  # it may have missed a move by a client of GlusterFS, which names none
             if (there, other.ctime_ns, -source) > (here, iatt.ctime_ns, -child):
@@ -253,7 +253,7 @@ class Judge:
         missed = await missed_at(healing.afr, healing.call, place.parent, place.name)
         return missed.get(child, LACKED) != LACKED
 
-    async def _moved_at(self, child: int, gfid: Gfid) -> int:
+    async def moved_at(self, child: int, gfid: Gfid) -> int:
         """When a person has moved a directory on this copy; 0 if that is not known."""
         asking = self.healing.call.with_xdata({MOVED_BY_HAND_KEY: 1})
         outcomes = await self.healing.on_each([child], Translator.lookup, asking, Loc(gfid))

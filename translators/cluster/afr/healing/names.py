@@ -6,11 +6,12 @@ lacks is put there.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 
 import attrs
 
-from volgraph.graph import NULL_GFID, Gfid, Iatt
+from volgraph.graph import NULL_GFID, Gfid, Iatt, ObjectsChanged
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.missed import LACKED, Missed, copy_tag
@@ -27,7 +28,7 @@ from .keeping import give_own_gfid, keep_name_beside
 from .missing_files import MissingFile, MissingFiles, can_make_whole
 from .nameless import Adoption
 from .places import Places
-from .removed_directories import forget_removed_directories
+from .removed_directories import forget_removed_directories, forget_tree
 from .report import Conflict
 from .simple_files import BYTES_MAX
 from .stand_ins import nobody_has_bytes
@@ -227,13 +228,13 @@ class Names:
     async def heal(self, missing: MissingFiles | None = None) -> None:
         """First remove what is in the way at any name. Then put what is missing there: small files whole, if there is
         a batch for `missing` ones."""
-        await self._for_each(self._clear)
+        await self._for_each(self._clear, sorted(self.holders))
         if missing is not None:
             for name, child in await missing.make(self._missing_files()):
                 self.holders[name][child] = self.holders[name][min(self.decisions[name].by)]
                 self.changed = self.healing.progress = True
             self.healing.heals_along(missing.begun)
-        await self._for_each(self._fill)
+        await self._for_each(self._fill, self._new_names_first())
         if versions := list(filter(is_kept_version, self.holders)):
             await remember_versions(self.healing.afr, self.healing.gfid, versions)
         for (child, gfid), place in self.healing.strays.items():
@@ -241,6 +242,16 @@ class Names:
                 self._leave(place.name, child)
             elif place.parent == self.healing.gfid:
                 self.problems.append(f"{_text(place.name)}: the directory that it moved to must be healed first")
+
+    def _new_names_first(self) -> list[bytes]:
+        """All names. Of a file that a person has renamed, the first one to be filled gets a new gfid. That has to be
+        the new name: programs may have the file open by the old one."""
+        names = defaultdict[Gfid, list[tuple[int, bytes]]](list)
+        for name, decision in self.decisions.items():
+            if decision.iatt is not None and decision.iatt.is_file and decision.iatt.nlink == 1:
+                names[decision.iatt.gfid].append((decision.iatt.ctime_ns, name))
+        new = {max(each)[1] for each in names.values() if len(each) > 1}
+        return sorted(self.holders, key=lambda name: (name not in new, name))
 
     def _missing_files(self) -> Iterator[MissingFile]:
         """The small files that only some copies lack, and that stand nowhere else there as far as is known. A name that
@@ -302,9 +313,9 @@ class Names:
         if self._steps % STEPS_AT_ONCE == 0:
             await self.healing.run.pace.give_way(self.healing.afr)
 
-    async def _for_each(self, step: Callable[[bytes, int], Awaitable[None]]) -> None:
-        """Take one step for every name on every child. An error is noted, and the others go on."""
-        for name in sorted(self.holders):
+    async def _for_each(self, step: Callable[[bytes, int], Awaitable[None]], names: Iterable[bytes]) -> None:
+        """Take one step for these names on every child. An error is noted, and the others go on."""
+        for name in names:
             await self._let_other_tasks_run()
             for child in self.healing.members:
                 try:
@@ -374,17 +385,28 @@ class Names:
         decision = self.decisions[name]
         if decision.iatt is None or child in self.holders[name] or child in self.damaged.get(name, ()):
             return
-        if not self.judge.may_link(name, child) and await self.places.renamed_by_hand(child, decision.iatt):
+        by_hand = not self.judge.may_link(name, child)
+        if by_hand and await self.places.renamed_by_hand(child, decision.iatt):
             decision = self.decisions[name] = await self._made_own_file(name, decision.iatt, decision.by)
         assert decision.iatt is not None
-        if not decision.iatt.is_dir:
+        if decision.iatt.is_dir:
+            await self._keep_renamed_tree(name, child, decision.iatt.gfid, decision.by)
+        else:
             self.found(decision.iatt.gfid)
-        await self.places.put(child, name, decision.iatt, sorted(decision.by))
+        await self.places.put(child, name, decision.iatt, sorted(decision.by), by_hand)
         if decision.iatt.is_dir:  # not before: two that cannot be put into each other would find each other for ever
             self.found(decision.iatt.gfid)
         if self._comes_back(name, child) and not is_kept_version(name):
             self.healing.came_back[name] = min(decision.by)
         self.changed = self.healing.progress = True
+
+    async def _keep_renamed_tree(self, name: bytes, child: int, gfid: Gfid, holders: frozenset[int]) -> None:
+        """The child is about to get a directory. If the volume has removed it, and a person has given it this name on a
+        copy that was away, all that is in it stays."""
+        for holder in sorted(holders) if not is_kept_version(name) else ():
+            is_new_name = not self.judge.outdated(name, holder) and await self.judge.moved_at(holder, gfid)
+            if is_new_name and not await self.healing.has(child, gfid):
+                await forget_tree(self.healing, gfid, holder)
 
     async def _made_own_file(self, name: bytes, iatt: Iatt, holders: frozenset[int]) -> Decision:
         """Give the file at this name a gfid of its own. One copy has the same gfid at another name only, because a
@@ -392,6 +414,7 @@ class Names:
         new = self.healing.afr.seams.new_gfid()
         for child in sorted(holders):
             self.holders[name][child] = await give_own_gfid(self.healing, child, name, iatt, new)
+        self.healing.afr.rise(ObjectsChanged(self.healing.afr, ((self.healing.gfid, name),)))
         return Decision(self.holders[name][min(holders)], holders)
 
 

@@ -13,7 +13,7 @@ from ..verdict import contents_of
 from .below import overrule
 from .contents import heal_data, heal_metadata
 from .damage import note_damage
-from .examining import contents_seem_alike, seem_alike, was_changed_by_others
+from .examining import contents_seem_alike, may_hide_an_edit, seem_alike, was_changed_by_others
 from .healing import Damaged, Healing, NotNow, Result
 from .names import heal_names
 from .stand_ins import agree_on_stand_ins
@@ -49,7 +49,7 @@ async def _heal(healing: Healing, found: Callable[[Gfid], None]) -> Result:
     if not healing.copies:
         return Result.GONE
     await overrule(healing)
-    if was_changed_by_others(healing):
+    if was_changed_by_others(healing) or may_hide_an_edit(healing):
         healing.look_into(healing.gfid)
     marked = healing.afr.suspects.being_refilled or any(copy.record.marked for copy in healing.copies.values())
     if not marked and not healing.compares and not healing.run.resolving:

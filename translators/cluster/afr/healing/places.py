@@ -43,8 +43,9 @@ class Places:
     def at(self, name: bytes) -> Loc:
         return Loc(parent=self.healing.gfid, name=name)
 
-    async def put(self, child: int, name: bytes, iatt: Iatt, holders: Sequence[int]) -> None:
-        """Put an object at a free name. The cases, in their order:
+    async def put(self, child: int, name: bytes, iatt: Iatt, holders: Sequence[int], by_hand: bool = False) -> None:
+        """Put an object at a free name. `by_hand`: the child has missed no change of that name. The cases, in their
+        order:
 
         1. The child has it at a place that is known to be wrong: it is moved from there.
         2. The child does not have it: it is made.
@@ -59,7 +60,7 @@ class Places:
             return
         healing.strays.pop((child, iatt.gfid), None)
         if not await healing.has(child, iatt.gfid):
-            await self._make(child, name, iatt, holders)
+            await self._make(child, name, iatt, holders, by_hand)
         elif iatt.is_dir:
             healing.run.with_two_places.add(iatt.gfid)
             raise AfterOthers(f"its other name on {healing.name(child)} must be healed first")
@@ -93,14 +94,25 @@ class Places:
             return False
         return await self.healing.has(child, iatt.gfid)
 
-    async def _make(self, sink: int, name: bytes, iatt: Iatt, holders: Sequence[int]) -> None:
+    async def _to_record(self, witness: int, sink: int, iatt: Iatt, by_hand: bool) -> list[Missed]:
+        """What goes on record with the blame for a new object:
+
+        - A file: that the volume itself writes it.
+        - A directory that the sink has not missed: that it only lacks the names in it. Else they would count as moves
+          that it missed. If a person has moved the directory out of the brick, they would become links to those files.
+        """
+        healing, tag = self.healing, copy_tag(self.healing.afr.copies.keys.pending[sink])
+        if iatt.is_dir and by_hand:
+            entries = await entries_of(healing.child(witness), healing.call, iatt.gfid)
+            return [Missed(entry.name, tag, LACKED) for entry in entries[:1]]
+        return [Missed(b"", tag, ours(iatt.gfid))] if iatt.is_file else []
+
+    async def _make(self, sink: int, name: bytes, iatt: Iatt, holders: Sequence[int], by_hand: bool) -> None:
         """Make a new object. The copies that have it blame the new one first, so that its contents and attributes are
         healed next. A suspect that is refilled gets them without that."""
         healing, node = self.healing, self.healing.child(sink)
         for witness in holders if sink not in healing.afr.suspects.being_refilled else ():
-            missed = (
-                [Missed(b"", copy_tag(healing.afr.copies.keys.pending[sink]), ours(iatt.gfid))] if iatt.is_file else []
-            )
+            missed = await self._to_record(witness, sink, iatt, by_hand)
             await healing.add(witness, Loc(iatt.gfid), healing.afr.copies.keys.owed([sink], contents_of(iatt)), missed)
         healing.afr.copies.ask_again(iatt.gfid)
         asked: dict[str, Any] = {"gfid-req": iatt.gfid}

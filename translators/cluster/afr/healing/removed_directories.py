@@ -29,6 +29,21 @@ async def forget_removed_directories(healing: Healing, names: OnRecord, copies: 
             await forget(healing.afr, healing.call, gfid, [child], copies)
 
 
+async def forget_tree(healing: Healing, gfid: Gfid, child: int) -> None:
+    """Delete what is on record of one copy in a directory, and in those that stood below it. The lower ones come first:
+    if the heal is killed, the next one still finds them."""
+    found = {gfid: None}
+    todo = [gfid]
+    while todo:
+        missed = await missed_by_copies(healing.afr, healing.call, todo.pop())
+        below = [each for each, _ in _directories(missed, [child]) if each not in found]
+        below = [each for each in below if not await healing.any_has(set(healing.members) - {child}, each)]
+        found |= dict.fromkeys(below)
+        todo += below
+    for each in reversed(found):
+        await forget(healing.afr, healing.call, each, [child], set(healing.members) - {child})
+
+
 def _directories(names: OnRecord, copies: Collection[int]) -> list[tuple[Gfid, int]]:
     """Those that stood at a name, each with the copy that missed the change."""
     return [

@@ -17,6 +17,7 @@ from ..changelog import Kind
 from ..verdict import conflict
 from .comparing import xattrs_to_share
 from .contents import CAPABILITY, PROGRAM_BITS
+from .examining import may_hide_an_edit
 from .healing import Healing, lacking
 
 BYTES_MAX = 64 << 10
@@ -45,7 +46,7 @@ class Need:
 def need_of(healing: Healing) -> Need | None:
     """What a file needs whose copies were asked for `CONTENT_KEY`, too. None: it has to be healed by itself."""
     copies, sinks = healing.copies, frozenset(lacking(healing.copies))
-    if not _are_simply_behind(healing, sinks):
+    if not _are_simply_behind(healing, sinks) or may_hide_an_edit(healing):
         return None
     sources = frozenset(copies) - sinks
     stand_ins, *others = {copies[source].record.stand_ins for source in sources}

@@ -45,6 +45,7 @@ from ..on_record import NO_RECORD
 from ..replica_set import ReplicaSet
 from .contents import wrote_all
 from .healing import Healing, Run
+from .renamed_files import name_it_lacks
 from .simple_files import BYTES_MAX, Need, need_of
 
 ADD = XattropKind.ADD_ARRAY
@@ -217,7 +218,7 @@ class Batch:
         return [file for file in files if failed.isdisjoint(self.run.made.get(file.healing.gfid, ()))]
 
     async def _unchanged_by_hand(self, files: Sequence[SmallFile]) -> list[SmallFile]:
-        """Leave out each file of which a person has changed a copy that would be overwritten."""
+        """Leave out each file of which a person has changed or renamed a copy that would be overwritten."""
 
         def ask(file: SmallFile, to: Answers[Any]) -> None:
             if self._with_old_bytes(file):
@@ -242,7 +243,7 @@ class Batch:
             stood = sorted((entry.stood for entry in entries if entry.copy in known), key=lambda each: not each.is_ours)
             if stood and not await self.afr.clocks.is_still(child, file.healing.copies[child].iatt, stood[0]):
                 return False
-        return True
+        return await name_it_lacks(file.healing, min(file.need.sources), file.need.to_write) is None
 
     # --- the steps for one file --------------------------------------------------------------------------------------
 

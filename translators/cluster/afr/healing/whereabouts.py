@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import math
 from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
@@ -14,8 +15,45 @@ from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator, fail
 from volgraph.graph.keys import PATH_KEY
 from volgraph.graph.lazy_attrs import define
 
+from ..reads.inspecting import ABSENT
 from ..reads.listing import list_directory
 from ..replica_set import ReplicaSet
+
+SOON_NAMES = 100_000
+"""So many names of a child are read for `find_soon`, in one heal. That takes a few seconds."""
+
+
+@define(eq=False)
+class Walk:
+    """A walk through the tree of a child, the upper directories first. It goes only as far as is needed."""
+
+    child: Translator
+    places: dict[Gfid, Loc] = attrs.field(init=False, factory=dict)
+    _directories: deque[Gfid] = attrs.field(init=False, factory=lambda: deque([ROOT_GFID]))
+    _turn: anyio.Lock = attrs.field(init=False, factory=lambda: anyio.Lock(fast_acquire=True))
+    """Heals that overlap share the walk."""
+
+    async def to(self, call: Call, gfid: Gfid, names_max: float = math.inf) -> Loc | None:
+        """Go on until the object is found, or so many names are known."""
+        async with self._turn:
+            while gfid not in self.places and self._directories and len(self.places) < names_max:
+                await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+                await self._read(call, self._directories[0])
+                self._directories.popleft()
+        return self.places.get(gfid)
+
+    async def _read(self, call: Call, parent: Gfid) -> None:
+        try:
+            listed = await list_directory(self.child, call, parent)
+        except OSError as error:
+            if error.errno not in ABSENT:  # it was removed since the walk has passed its name
+                raise
+            return
+        for name, iatt in listed:
+            if iatt.gfid not in self.places:
+                self.places[iatt.gfid] = Loc(parent=parent, name=name)
+                if iatt.is_dir:
+                    self._directories.append(iatt.gfid)
 
 
 @define(eq=False)
@@ -23,17 +61,23 @@ class Whereabouts:
     """The tree of a child is walked once for a whole heal. It is walked again if an object is not at the name that was
     found."""
 
-    _known: dict[Translator, dict[Gfid, Loc]] = attrs.field(factory=dict)
+    _walks: dict[Translator, Walk] = attrs.field(factory=dict)
 
     async def find(self, child: Translator, call: Call, gfid: Gfid) -> Loc:
         """A place where the object stands. ENOENT: the child has no name for it."""
         for fresh in (False, True):
-            if fresh or child not in self._known:
-                self._known[child] = await _walk(child, call)
-            place = self._known[child].get(gfid)
+            if fresh or child not in self._walks:
+                self._walks[child] = Walk(child)
+            place = await self._walks[child].to(call, gfid)
             if place is not None and await stands(child, call, place, gfid):
                 return place
         raise fail(errno.ENOENT, f"{child.name} has no name for {gfid.text}")
+
+    async def find_soon(self, child: Translator, call: Call, gfid: Gfid) -> Loc | None:
+        """A place where the object stood during this heal. None: it is not among the first `SOON_NAMES`."""
+        if child not in self._walks:
+            self._walks[child] = Walk(child)
+        return await self._walks[child].to(call, gfid, SOON_NAMES)
 
 
 async def stands(child: Translator, call: Call, place: Loc, gfid: Gfid) -> bool:
@@ -41,20 +85,6 @@ async def stands(child: Translator, call: Call, place: Loc, gfid: Gfid) -> bool:
         return (await child.lookup(call, place)).iatt.gfid == gfid
     except OSError:
         return False
-
-
-async def _walk(child: Translator, call: Call) -> dict[Gfid, Loc]:
-    found: dict[Gfid, Loc] = {}
-    directories = deque([ROOT_GFID])
-    while directories:
-        await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
-        parent = directories.popleft()
-        for name, iatt in await list_directory(child, call, parent):
-            if iatt.gfid not in found:
-                found[iatt.gfid] = Loc(parent=parent, name=name)
-                if iatt.is_dir:
-                    directories.append(iatt.gfid)
-    return found
 
 
 async def path_of_directory(afr: ReplicaSet, directory: Gfid) -> bytes:

@@ -6,7 +6,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Sequence
 
-from volgraph.graph import Answers, Call, Entry, Fd, Gfid, Iatt, Loc, LookedUp, Translator, wind
+from volgraph.graph import NULL_GFID, Answers, Call, Entry, Fd, Gfid, Iatt, Loc, LookedUp, Outcome, Translator, wind
 
 from ..changelog import Record
 from ..replica_set import ReplicaSet
@@ -20,8 +20,8 @@ async def compare_listed(
     listing: JoinedListing, call: Call, fd: Fd, size: int, offset: int, entries: Sequence[Entry]
 ) -> None:
     """Compare a part of a listing with what the other copies list. An entry whose good copies are not alike loses its
-    attributes: a person has edited a copy, and a lookup finds out what that means. So does a directory that another
-    good copy does not list here: a person may have moved it.
+    attributes: a person has edited a copy, and a lookup finds out what that means. So does an object that a person
+    may have moved on another copy: a write to it could reach a file of another name.
 
     So far this holds of local copies. Others are asked only about objects of which it is not known which copies are
     good. It is known from now on, if every child that is up has the object at this name, and all are alike. `call`
@@ -49,9 +49,9 @@ async def compare_listed(
             continue
         if outcome.value.end and not offset:
             listing.has_heard(copies.index[outcome.child], outcome.value.entries)
-        if copies.index[outcome.child] in copies.last_readable(fd.gfid):
-            names = {other.name for other in outcome.value.entries}
-            await _doubt_directories(afr, outcome.child, fd.gfid, [each for each in entries if each.name not in names])
+        listed = {(other.name, other.gfid) for other in outcome.value.entries}
+        unlisted = [each for each in entries if (each.name, each.gfid) not in listed and each.iatt is not None]
+        await _doubt_moved(afr, outcome.child, fd.gfid, unlisted)
         for other in outcome.value.entries:
             entry = by_name.get(other.name)
             if entry is not None and entry.iatt is not None and other.iatt is not None:
@@ -70,12 +70,24 @@ async def compare_listed(
                 copies.inodes[gfid].learn(inspection)
 
 
-async def _doubt_directories(afr: ReplicaSet, child: Translator, parent: Gfid, entries: Sequence[Entry]) -> None:
-    """Take the attributes from the directories that the child lacks. It may only list them in another part."""
-    directories, answers = [entry for entry in entries if entry.kind == DIRECTORY], Answers[LookedUp]()
-    for entry in directories:
-        answers.wind((child,), Translator.lookup, afr.copies.own_call(), Loc(parent=parent, name=entry.name))
-    outcomes = await afr.laggards.gather(answers, afr.copies.up) if directories else ()
-    for entry, outcome in zip(directories, outcomes, strict=True):
-        if outcome.errno == errno.ENOENT:
+async def _doubt_moved(afr: ReplicaSet, child: Translator, parent: Gfid, entries: Sequence[Entry]) -> None:
+    """The child has not listed these objects; perhaps it does in another part. Two kinds lose their attributes:
+
+    - directories that a good copy lacks here;
+    - files that a local copy has at another name only."""
+    is_good = afr.copies.index[child] in afr.copies.last_readable(parent)
+    directories = [entry for entry in entries if entry.kind == DIRECTORY and is_good]
+    files = [entry for entry in entries if entry.kind != DIRECTORY and afr.is_alone]
+    by_gfid = await _looked_up(afr, child, [Loc(entry.gfid or NULL_GFID) for entry in files])
+    doubted = directories + [entry for entry, outcome in zip(files, by_gfid, strict=True) if outcome.ok]
+    by_name = await _looked_up(afr, child, [Loc(parent=parent, name=entry.name) for entry in doubted])
+    for entry, outcome in zip(doubted, by_name, strict=True):
+        if outcome.errno in (errno.ENOENT, errno.ENODATA) or (outcome.ok and outcome.reply.iatt.gfid != entry.gfid):
             entry.iatt = None
+
+
+async def _looked_up(afr: ReplicaSet, child: Translator, locs: Sequence[Loc]) -> Sequence[Outcome[LookedUp]]:
+    answers = Answers[LookedUp]()
+    for loc in locs:
+        answers.wind((child,), Translator.lookup, afr.copies.own_call(), loc)
+    return await afr.laggards.gather(answers, afr.copies.up) if locs else ()

@@ -92,7 +92,7 @@ async def lookup(
             changed = await afr.healer.settle_place(loc.parent, iatts[0].gfid)
         else:
             changed = await afr.healer.settle(loc.parent, loc.name)
-        if changed:
+        if changed or moved:  # another heal may have settled it first
             return await lookup(afr, call, loc, settled=True)
     if difference:
         raise CopiesDiffer(f"{afr.name}: {difference}")
