@@ -7,6 +7,8 @@ import os
 from contextlib import suppress
 from stat import S_ISDIR
 
+from volgraph.graph.errors import CopiesDiffer
+
 from .fsspec_files import Held, hidden_beside
 from .fsspec_volumes import SharedVolume
 from .volume_sync import VolumeSync
@@ -26,9 +28,18 @@ class Removed:
         """What cannot be put back, as something else has its name: where it lies, and that name."""
 
     def commit(self) -> None:
-        with suppress(FileNotFoundError):  # it has gone with its folder
+        """EIO: a file is in conflict. It gets its name back if that is free: a person has to see it to decide."""
+        try:
             is_dir = S_ISDIR(self.volume.lstat(self.temp).st_mode)
             (self.volume.rmtree if is_dir else self.volume.unlink)(self.temp)
+        except FileNotFoundError:
+            pass  # it has gone with its folder
+        except CopiesDiffer:
+            if self._found(self.path) is None:
+                self.volume.rename(self.temp, self.path)
+                self.is_hidden = False
+                self.leave()
+            raise
         self.leave()
 
     def discard(self) -> None:

@@ -246,7 +246,9 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
                 removed[-1].commit()
                 removed.pop()
         except BaseException as error:
-            error.add_note("\n".join(["The transaction counts in full, but:", *needless(removed)]))
+            back = [f"  {each.path} is not removed" for each in removed if not each.is_hidden]
+            hidden = [each for each in removed if each.is_hidden]
+            error.add_note("\n".join(["The transaction counts in full, but:", *back, *needless(hidden)]))
             raise
 
     def _tell(self, error: BaseException | None) -> None:

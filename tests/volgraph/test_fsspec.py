@@ -1189,7 +1189,10 @@ def test_a_file_in_conflict_names_the_command_that_tells_more(url: str) -> None:
             call()
         assert (caught.value.errno, caught.value.filename) == (errno.EIO, "/f")
         assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)  # as a pool of processes does
-    assert Path("a/f").read_text() == "text of a"
+    with pytest.raises(OSError, match="the copies differ") as caught, fs.transaction:
+        fs.rm("/f")
+    assert "/f is not removed" in caught.value.__notes__[-1]
+    assert [Path(name, "f").read_text() for name in "ab"] == ["text of a", "text of b"]
 
 
 # --- a spec that is edited -------------------------------------------------------------------------------------------
