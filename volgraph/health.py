@@ -293,7 +293,8 @@ def _of_copies(node: NodeStatus, spec: SpecWords, found: Callable[..., Finding])
                 again = [
                     NextCommand(spec.command("status"), f"in a moment: tells whether {child.name} has its own disk")
                 ]
-            if child.kept_out:  # it was forgotten: a heal leaves it out
+            if child.kept_out:  # a heal leaves it out
+                why = f" (it was forgotten: leave it out of {spec.name})"
                 again = [NextCommand(spec.command("heal", "--accept", child.name), f"if {child.name} is found again")]
             if node.is_mirror and may_be_new(child):
                 again.append(fills_new_disk(child, spec))
@@ -304,7 +305,8 @@ def _of_copies(node: NodeStatus, spec: SpecWords, found: Callable[..., Finding])
                 again.append(
                     NextCommand(f"{spec.command('eject', '--undo')} {quoted(child.name)}", "if its disk stays in")
                 )
-            yield found(f"{what} is away{since}{why}", f"{child.reason} {ways_back(child)}", *again)
+            about = "" if child.kept_out else f"{child.reason} {ways_back(child)}"
+            yield found(f"{what} is away{since}{why}", about, *again)
             if not child.kept_out:
                 yield from _may_be_newer(node, child)
         elif child.kept_out and node.state != "up" and child.kept_out in node.reason:

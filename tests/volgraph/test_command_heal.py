@@ -347,6 +347,7 @@ def test_a_copy_whose_disk_is_dead_is_forgotten(run: Run, tmp_path: Path) -> Non
         f" {newest}. heal --accept b then lists what differs",
     ]
     assert run("heal", "--info", "m.vol")[1] == "0 healed, 0 pending, 0 in conflict, 0 failed\n"
+    assert "copy b is away (it was forgotten: leave it out of m.vol)" in run("status", "m.vol")[1]
 
 
 def test_a_copy_of_a_directory_that_was_broken_off_is_finished_in_its_place(run: Run, tmp_path: Path) -> None:

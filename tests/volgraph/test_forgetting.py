@@ -9,7 +9,7 @@ import pytest
 from tests.translators.cluster.bench import Bench, afr_of
 from tests.translators.cluster.identity_bench import disks, mirror
 from volgraph.graph import State, fail
-from volgraph.healing import forget
+from volgraph.healing import accept, forget
 from volgraph.health import health_of
 
 pytestmark = pytest.mark.anyio
@@ -76,3 +76,20 @@ async def test_a_refused_command_gives_nothing_up() -> None:
             await afr_of(bench).take_out("b0")
         with pytest.raises(OSError):
             await bench.read("f")
+
+
+async def test_a_new_disk_is_not_filled_by_mistake_from_a_copy_that_is_known_to_be_old() -> None:
+    async with mirror(disks(2), self_heal_daemon=True) as bench:
+        await bench.write("f", b"old")
+        bench.switches[1].turn(False)
+        await bench.write("f", b"new")
+        with bench.without(0):
+            bench.bricks[0].store = disks(1)[0]
+        bench.switches[1].turn(True)
+        with pytest.raises(OSError, match="b0 is not accepted, as b1 would be used without changes") as refusal:
+            await accept(bench.graph, "b0", anyway=False)
+
+        assert (refusal.value.errno, afr_of(bench).state) == (errno.ENODATA, State.DOWN)
+        await accept(bench.graph, "b0", anyway=True)
+        await afr_of(bench).known.quiet()
+        assert await bench.read("f") == b"old"

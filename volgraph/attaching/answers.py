@@ -45,7 +45,8 @@ async def _heal(volume: Volume, arguments: Mapping[str, Any], progress: Progress
 
 
 async def _accept(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
-    return report_as_json(await accept(volume.graph, arguments["name"], arguments["join"]))
+    anyway = arguments.get("anyway", True)  # an older command does not say it
+    return report_as_json(await accept(volume.graph, arguments["name"], arguments["join"], anyway))
 
 
 async def _forget(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:

@@ -73,8 +73,8 @@ class OwnersVolume:
 
         return await self._report("heal", {"path": os.fsdecode(path), **how}, step)
 
-    async def accept(self, name: str, join: bool) -> HealReport:
-        return await self._report("accept", {"name": name, "join": join})
+    async def accept(self, name: str, join: bool, anyway: bool = True) -> HealReport:
+        return await self._report("accept", {"name": name, "join": join, "anyway": anyway})
 
     async def _report(self, question: str, how: Mapping[str, Any], step: Progress | None = None) -> HealReport:
         from .report_json import report_from_json

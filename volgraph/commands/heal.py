@@ -138,7 +138,7 @@ def _add_decisions(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--anyway",
         action="store_true",
-        help="with --forget: also if the copies that remain are empty or not complete; they are used as they are",
+        help="with --forget or --accept: also if the other copies are empty, old or not complete; they are used so",
     )
     parser.add_argument(
         "--adopt",
@@ -173,8 +173,8 @@ def _refuse_what_does_not_go_together(args: argparse.Namespace, where: VolumePat
         raise Usage("heal --keep: say of which file, as SPEC:/path")
     if args.join and not args.accept:
         raise Usage("heal --join: say with --accept which disk's files are to be joined")
-    if args.anyway and not args.forget:
-        raise Usage("heal --anyway: say with --forget which copy is lost for good")
+    if args.anyway and not (args.forget or args.accept):
+        raise Usage("heal --anyway: say with --forget or --accept which copy is lost for good")
     if args.forget and args.format == "json":
         raise Usage("heal --forget has no --format json: leave one of them out")
 
@@ -247,10 +247,13 @@ async def _accepted(
         try:
             with _saying_how_to_go_on(args):
                 old = await names_only_on(graph, args.accept)
-                return await accept(graph, args.accept, args.join), old
+                return await accept(graph, args.accept, args.join, args.anyway), old
         except OSError as error:
             if error.errno == errno.ENOTCONN and "--forget" in str(error) and (known := await latest(graph)):
                 error.filename = f"{error.filename}; {known}"
+            if error.errno == errno.ENODATA and "former disk" in str(error):
+                anyway = words.command("heal", "--accept", args.accept, "--anyway")
+                error.add_note(f"Bring that disk back. Only if it is lost for good: {anyway}")
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 error.add_note(f"make some room there first, such as by {words.command('rm', path='/PATH')}")
             raise

@@ -52,17 +52,20 @@ def without_self_heal(graph: Graph) -> Graph:
     return graph
 
 
-async def accept(graph: Graph, name: str, join: bool = False) -> HealReport:
+async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = True) -> HealReport:
     """Let a child that was kept out take part. EINVAL: no afr or unify has a child of this name. ENOTEMPTY: the disk
     belongs to another mirror, and its files are not to `join` those of this one. Returns what had to be healed on the
-    others first."""
+    others first.
+
+    Unless `anyway`, ENODATA if the other copies are known to miss changes that only the former disk has.
+    """
     from volgraph.translators import Posix
     from volgraph.translators.cluster.afr import Afr, HealReport
     from volgraph.translators.cluster.afr.children.foreign import ForeignDisk
     from volgraph.translators.cluster.unify import Unify
 
     if (owner := owner_of(graph)) is not None:
-        return await owner.accept(name, join)
+        return await owner.accept(name, join, anyway)
     report = HealReport()
     above = [afr for afr in graph.find(Afr) if any(child.name == name for child in afr.children)]
     unifies = [unify for unify in graph.find(Unify) if any(child.name == name for child in unify.children)]
@@ -70,6 +73,10 @@ async def accept(graph: Graph, name: str, join: bool = False) -> HealReport:
         of_mirrors, of_unifies = children_of_mirrors(graph), children_of_unifies(graph)
         cluster = "cluster/unify" if of_unifies and not of_mirrors else "cluster/afr"
         raise unknown("child", name, {*of_mirrors, *of_unifies}, cluster)
+    for afr in () if anyway else above:
+        if older := await afr.older_than(name):
+            why = f"{' and '.join(older)} would be used without changes that only the former disk of {name} has"
+            raise OSError(errno.ENODATA, f"{name} is not accepted, as {why}")
     for copy in [child for cluster in (*above, *unifies) for child in cluster.children if child.name == name]:
         for leaf in children_first(copy):
             if isinstance(leaf, Posix):

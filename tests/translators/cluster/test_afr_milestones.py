@@ -26,6 +26,7 @@ from volgraph.graph import (
     XattropKind,
     fail,
 )
+from volgraph.healing import accept
 from volgraph.keeping.staleness import look_for_stale_copies
 from volgraph.testing.time.loop import BACKENDS, run
 from volgraph.testing.time.network import SimNetwork
@@ -373,6 +374,32 @@ async def test_a_program_that_keeps_a_mirror_finds_a_disk_that_is_restored_in_pl
         stores[1].inodes[ROOT_GFID].xattrs.update(old)
         await anyio.sleep(10)
         assert afr_of(bench).known.reasons == {"b1": WHY}
+
+
+@pytest.mark.parametrize("way_out", ["the disk is back", "it is given up"])
+@pytest.mark.parametrize("there", ["an empty disk", "a disk of another mirror"])
+async def test_what_a_disk_has_noted_counts_while_another_one_is_in_its_place(there: str, way_out: str) -> None:
+    stores = await used(2)
+    backup = deepcopy(stores[1])
+    await written(stores, b"today")
+    async with mirror(stores) as bench:
+        afr = afr_of(bench)
+        bench.switches[1].turn(False)
+        with bench.without(0):
+            bench.bricks[0].store = (disks(2) if there == "an empty disk" else await used(2))[0]
+        bench.bricks[1].store = backup
+        bench.switches[1].turn(True)
+        assert 1 not in afr.copies.up
+        if way_out == "the disk is back":
+            with bench.without(0):
+                bench.bricks[0].store = stores[0]
+            assert await bench.read("d/f") == b"today"
+        elif there == "an empty disk":
+            with pytest.raises(OSError, match="b1 would be used without changes that only the former disk of b0"):
+                await accept(bench.graph, "b0", anyway=False)
+            await accept(bench.graph, "b0", anyway=True)
+            await afr.known.quiet()
+            assert afr.copies.up == {0, 1}
 
 
 async def test_a_running_program_does_not_go_on_with_the_disks_of_another_mirror() -> None:

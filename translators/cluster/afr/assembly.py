@@ -28,7 +28,7 @@ from .changes.contents import ContentChanges
 from .changes.names import NameChanges
 from .changes.open_transactions import OpenTransactions
 from .children.absences import Absences
-from .children.accepting import accept
+from .children.accepting import accept, older_than
 from .children.behind import Behind
 from .children.doing_without import DoingWithout
 from .children.forgetting import require_forgettable, take_out
@@ -294,8 +294,18 @@ class Assembly(ReplicaSet):
             with suppress(OSError):  # a disk that fails must not keep another one from being replaced
                 await self.heal(told=told)
         self.crawler.after_accept = []
+        numbers = [number for number, child in enumerate(self.children) if child.name == child_name]
+        for other in [other for number in numbers for other in self.known.milestones.give_up_former(number)]:
+            self.known.ask(other)
+            await self.known.quiet()
         await accept(self, self.known, child_name, join)
-        self.behind.given_up(next(number for number, child in enumerate(self.children) if child.name == child_name))
+        self.behind.given_up(numbers[0])
+
+    async def older_than(self, child_name: str) -> list[str]:
+        """The copies that are known to miss changes which only the former disk of this child has. If a new disk is
+        accepted there, these changes are given up."""
+        await self.known.quiet()
+        return older_than(self, self.known, child_name)
 
     async def take_out(self, copy: str) -> None:
         """Take a copy out for good that is down or not in the spec. Afterwards this graph must be closed, and one

@@ -155,6 +155,17 @@ async def _give_up_what_was_there(known: KnownChildren, name: str, others: Colle
     await known.quiet()
 
 
+def older_than(afr: ReplicaSet, known: KnownChildren, name: str) -> list[str]:
+    """The copies that take no part, as they miss changes which only the former disk of the child `name` has."""
+    if name not in known.reasons or afr.copies.up or len(known.identities) < len(afr.children):
+        return []
+    milestones, name_of = known.milestones, afr.copies.name_of
+    marked = {child for child, mark in known.filling.marks.items() if mark.is_behind_only(name)}
+    restored = {child for child in milestones.gone_back if name in map(name_of, milestones.witnesses(child))}
+    refused = (known.admitted - afr.behind.may_serve(known.admitted)) | afr.behind.told.keys()
+    return [name_of(child) for child in sorted(marked | restored | refused) if name_of(child) != name]
+
+
 def _right_children(afr: ReplicaSet, known: KnownChildren, child: int) -> frozenset[int]:
     """The children that belong to this afr and can fill `child`. All others must have answered: each may hold changes
     that the rest missed. ENOTCONN: one has not answered. EINVAL: none belongs to this afr."""

@@ -107,6 +107,9 @@ class Milestones:
         """Counts the answers."""
         self._answers: dict[int, Word] = {}
         """The last answer of each child. It stays when the child goes down, as what the child had noted was true."""
+        self._former: dict[int, Word] = {}
+        """The last answer of the disk that a child had before its present one. What that had noted was true, too: a
+        server may have started without its disk."""
         self.away: set[int] = set()
         """The children that have gone, and not taken part again."""
         self._due = False
@@ -148,6 +151,7 @@ class Milestones:
           judged by the new answer.
         """
         self.moment += 1
+        self._keep_former(child, identity)
         if identity is None:
             self._answers.pop(child, None)
             self.gone_back.discard(child)
@@ -158,8 +162,9 @@ class Milestones:
         gone = predecessors.read(xdata.get(keys.replaced)), farewells.read(xdata.get(keys.farewells))
         runs = passed_without.read(xdata.get(keys.passed_without))
         self._answers[child] = Word(identity, milestones, self.moment, *gone, runs)
-        again = {other for other in self._answers if self._knows_better(child, other)} - self.gone_back
-        noted = [word.moment for witness, word in self._answers.items() if self._knows_better(witness, child)]
+        word = self._answers[child]
+        again = {other for other in self._answers if self._knows_better(child, word, other)} - self.gone_back
+        noted = [word.moment for _, word in self._better_words(child)]
         if not noted:
             self.gone_back.discard(child)
         elif min(noted) <= asked:
@@ -168,11 +173,33 @@ class Milestones:
             again.add(child)
         return again
 
-    def _knows_better(self, witness: int, child: int) -> bool:
+    def _keep_former(self, child: int, identity: Identity | None) -> None:
+        """Keep the last answer of a child's disk if another disk, or none, answers now. It counts until it is back."""
+        own, last = None if identity is None else identity.own, self._answers.get(child)
+        if child in self._former and self._former[child].identity.own == own:
+            del self._former[child]
+        elif last is not None and last.identity.own != own and self._is_listed(child, last):
+            self._former[child] = last
+
+    def _is_listed(self, child: int, word: Word) -> bool:
+        """Does another copy list the disk that gave this answer? One of another mirror must not push it out."""
+        others = [each for other, each in self._answers.items() if other != child]
+        return any(each.identity.at(child) == word.identity.own for each in others)
+
+    def give_up_former(self, child: int) -> Collection[int]:
+        """A person says that the former disk of a child is lost. Returns the children that must be asked again."""
+        return sorted(self.gone_back) if self._former.pop(child, None) else ()
+
+    def _better_words(self, child: int) -> list[tuple[int, Word]]:
+        """The answers that have noted a milestone which the child has lost, each with the copy that gave it."""
+        words = (*self._answers.items(), *self._former.items()) if child in self._answers else ()
+        return [(witness, word) for witness, word in words if self._knows_better(witness, word, child)]
+
+    def _knows_better(self, witness: int, one: Word, child: int) -> bool:
         """True if the witness has noted a milestone that the child has lost. A copy of another volume is no witness,
         nor is one that the child has gone on without. But the child need not know the witness: its backup may be from
         the time of the witness's predecessor."""
-        one, other = self._answers[witness], self._answers[child]
+        other = self._answers[child]
         if not other.has_lost(child, one) or one.identity.at(child) != other.identity.own:
             return False
         if not one.identity.fits(witness) or not other.identity.fits(child):
@@ -182,7 +209,7 @@ class Milestones:
 
     def witnesses(self, child: int) -> list[int]:
         """The copies that have noted a milestone that this one has lost, also if they are away now."""
-        return [each for each in sorted(self._answers) if child in self._answers and self._knows_better(each, child)]
+        return sorted({witness for witness, _ in self._better_words(child)})
 
     def is_given_up(self, child: int, others: Collection[int]) -> bool:
         """Has one of the others gone on without this disk, and not the other way round?"""
