@@ -8,7 +8,7 @@ import pytest
 
 from tests.translators.cluster.unify_bench import Bench, Plan, unified
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc
-from volgraph.translators.cluster.unify.intents import Intent
+from volgraph.translators.cluster.unify.intents import Intent, intent_on
 
 pytestmark = pytest.mark.anyio
 
@@ -79,7 +79,9 @@ async def test_a_listing_does_not_take_a_file_with_an_intent_for_settled() -> No
         await members.namespace.setxattr(bench.call, Loc(gfids[0]), {members.keys.intent: intent})
         members.inodes.clear()
         assert await sizes(bench) == SIZES
-        assert [members.settled_place(gfid) for gfid in gfids] == [None, members.children[2]]
+        assert [members.settled_place(gfid) for gfid in gfids] == [None, None]
+        assert await bench.read("f01") == b"x"
+        assert await intent_on(members, gfids[0]) is None
 
 
 @pytest.mark.parametrize("known", [True, False], ids=["known", "unknown"])

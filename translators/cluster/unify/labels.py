@@ -7,7 +7,7 @@ import struct
 from contextlib import suppress
 from functools import lru_cache
 
-from volgraph.graph import Fd, Gfid, Iatt, Loc, LookedUp, Translator, Xdata
+from volgraph.graph import Fd, Gfid, Iatt, Loc, LookedUp, Translator
 from volgraph.graph.lazy_attrs import define
 
 from .members import Members
@@ -36,11 +36,7 @@ class Label:
     @classmethod
     def of(cls, members: Members, entry: LookedUp) -> Label | None:
         """The label of a stand-in. None if there is none, or if a later version of volgraph has written it."""
-        return cls.among(members, entry.xdata or {})
-
-    @classmethod
-    def among(cls, members: Members, xattrs: Xdata) -> Label | None:
-        raw = bytes(xattrs.get(members.keys.label) or b"")
+        raw = bytes((entry.xdata or {}).get(members.keys.label) or b"")
         if len(raw) != _LABEL.size or raw[0] != _VERSION:
             return None
         _, disk, size, mtime_ns = _LABEL.unpack(raw)
@@ -51,6 +47,12 @@ class Label:
         return entry.replaced(
             size=self.size, blocks=-(-self.size // 512), mtime_ns=self.mtime_ns, ctime_ns=self.mtime_ns
         )
+
+
+def disk_in_label(value: object) -> str:
+    """`Label.disk` alone, for the many files of a listing. "" where `Label.of` is None."""
+    raw = value if isinstance(value, (bytes, bytearray, memoryview)) else b""
+    return raw[1:17].hex() if len(raw) == _LABEL.size and raw[0] == _VERSION else ""
 
 
 @lru_cache(maxsize=1024)
@@ -86,5 +88,6 @@ async def label_written(members: Members, fd: Fd, holder: Translator) -> None:
 async def label_filled(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> None:
     """A file has got its contents. They count against the room of its disk."""
     members.filled[holder] += iatt.size
+    members.filled_in_all += iatt.size
     members.last_size = iatt.size
     await write_label(members, gfid, holder, iatt)

@@ -30,7 +30,7 @@ from volgraph.graph.lazy_attrs import define
 from volgraph.graph.whole_listing import LISTING_BYTES
 
 from .hidden import listed
-from .labels import Label
+from .labels import disk_in_label
 from .members import Members, for_one_node
 from .verdict import merged, only_holder
 
@@ -61,7 +61,7 @@ async def readdirp(members: Members, call: Call, fd: Fd, size: int, offset: int)
     if directory.holders_known:
         page = await listed(members.namespace.readdirp, call, fd, size, offset)
     else:
-        for_labels = call.with_xdata({**(call.xdata or {}), members.keys.label: 0, members.keys.intent: 0})
+        for_labels = call.with_xdata({**(call.xdata or {}), members.keys.label: 0})
         page = await listed(members.namespace.readdirp, for_labels, fd, size, offset)
         labelled = _take_labels(members, page.entries)
     left = _from_own_disks(members, asking, fd.gfid, page.entries, labelled)
@@ -74,21 +74,22 @@ async def readdirp(members: Members, call: Call, fd: Fd, size: int, offset: int)
             await _take(entry, answers)
     for entry in page.entries if labelled else ():
         if entry.iatt is not None and entry.iatt.gfid in labelled:
-            members.remember_place(entry.iatt.gfid, labelled[entry.iatt.gfid], since)
+            state = members.inodes[entry.iatt.gfid]
+            state.lease, state.only_listed = members.leases.known_since(labelled[entry.iatt.gfid], since), True
     return page
 
 
 def _take_labels(members: Members, entries: Sequence[Entry]) -> dict[Gfid, Translator]:
-    """The holders of the files of which none is known yet. A file with an intent may be on its way to another one."""
-    by_disk = {members.disk_of(child): child for child in _taking_part(members)}
-    holders = dict[Gfid, Translator]()
+    """The holders of the files of which none is known yet. Also of a file that is moving, the label names the copy that
+    counts."""
+    by_disk = {disk: child for child in _taking_part(members) if (disk := members.disk_of(child))}
+    holders, key = dict[Gfid, Translator](), members.keys.label
     for entry in entries:
-        told, entry.xdata = entry.xdata, members.without_own(entry.xdata)
-        if not told or entry.iatt is None or members.known_place(gfid := entry.iatt.gfid) is not None:
-            continue
-        label = None if members.keys.intent in told or gfid in members.journal.under_way else Label.among(members, told)
-        if label is not None and label.disk in by_disk:
-            holders[gfid] = by_disk[label.disk]
+        if (told := entry.xdata) and key in told:
+            entry.xdata = members.without_own(told) if len(told) > 1 else None
+            holder = by_disk.get(disk_in_label(told[key]))
+            if holder is not None and entry.iatt is not None and members.known_lease(entry.iatt.gfid) is None:
+                holders[entry.iatt.gfid] = holder
     return holders
 
 

@@ -48,6 +48,8 @@ class InodeState:
     """Of a directory: the last part of a listing needed no labels, so the next one does not ask for them."""
     has_intent: bool = False
     """A change of the object's names is under way, or was left in the middle."""
+    only_listed: bool = False
+    """The place is known from a listing, which does not ask for intents."""
 
 
 class Members:
@@ -75,6 +77,7 @@ class Members:
         """Files that were written and not flushed: their labels may be out of date."""
         self.filled = Counter[Translator]()
         """By child, the bytes of files that were written and flushed since the free space was asked."""
+        self.filled_in_all = 0
         self.last_size = 0
         """Of the file that was written and flushed last. The next one may be as long."""
         self.change: ReplyFuture[None] = ReplyFuture()
@@ -249,11 +252,13 @@ class Members:
         """The same for an object that is sure to have no intent: its last change was complete, and no other program can
         have begun one since."""
         state = self.inodes.known(gfid)
-        return None if state is None or state.has_intent or not self.is_alone else self.known_place(gfid)
+        is_settled = state is not None and not (state.has_intent or state.only_listed) and self.is_alone
+        return self.known_place(gfid) if is_settled else None
 
     def remember_place(self, gfid: Gfid, place: Translator | None, since: int) -> None:
         """`since`: the number of the newest lease when the search for the object began."""
-        self.inodes[gfid].lease = self.leases.known_since(place, since)
+        state = self.inodes[gfid]
+        state.lease, state.only_listed = self.leases.known_since(place, since), False
 
     def new_id(self) -> str:
         """The id of a new disk, as hexadecimal digits."""

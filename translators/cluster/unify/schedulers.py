@@ -52,10 +52,12 @@ class Scheduler:
         members = self.members
         if not self._all or self._all_at != members.turns or members.draining or members.kept_out:
             return None
+        is_known = members.leases.number == self._known_at and members.clock.monotonic() < self._known_until
+        is_roomy = members.last_size <= self._least_free and members.filled_in_all + members.last_size <= self._spare
+        if is_known and is_roomy and self._lottery is not None:  # the usual case, in the fewest steps
+            return self._lottery.draw(self.chance)
         if not self._are_known(members.children):
             return None
-        if self._lottery is not None and members.last_size <= self._least_free:
-            return self._lottery.draw(self.chance)
         return self._in_order([*self._all[self.turn :], *self._all[: self.turn]], loc)
 
     async def order(self, loc: Loc, besides: Collection[Translator] = ()) -> Sequence[Translator]:
@@ -113,7 +115,7 @@ class Scheduler:
             return False
         if len(self._rooms) < len(members.children) and not self._rooms.keys() >= set(children):
             return False
-        if sum(members.filled.values()) + members.last_size <= self._spare:
+        if members.filled_in_all + members.last_size <= self._spare:
             return True
         return not any(map(self._may_have_filled_up, children))
 
@@ -122,6 +124,7 @@ class Scheduler:
         now, lease = members.clock.monotonic(), members.leases.number
         draining = members.tasks.start(read_draining(members))
         members.filled.clear()
+        members.filled_in_all = 0
         outcomes = await fan_out(children, Translator.statfs, members.own_call(), ROOT_LOC)
         with suppress(OSError):
             await draining
