@@ -9,6 +9,7 @@ import platform
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 
 import anyio
@@ -60,13 +61,12 @@ WIRE = "wire"
 def main(arguments: Sequence[str] | None = None) -> int:
     options = _options(arguments)
     scale = QUICK if options.quick else FULL
-    print(
-        f"{platform.node()}: Python {platform.python_version()}, {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}"
-    )
+    machine = f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}"
+    print(f"{platform.node()}: Python {platform.python_version()} with {options.loop}, {machine}")
     print("best and median turn, and the best by the other clock; ratio: best to best, and the median of the pairs\n")
     began = time.monotonic()
     tables = []
-    for table in _tables(scale, options.only or [*LOCAL, WIRE]):
+    for table in _tables(scale, options.only or [*LOCAL, WIRE], options.loop):
         tables.append(table)
         print(as_text(table), flush=True)
     missed = [f"{table.name}: {row.name}" for table in tables for row in table.rows if row.met is False]
@@ -78,18 +78,21 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _tables(scale: Scale, wanted: Sequence[str]) -> Iterator[Table]:
+def _tables(scale: Scale, wanted: Sequence[str], loop: str) -> Iterator[Table]:
     for name in wanted:
         if name == WIRE:
             yield from wire.wire(scale)
         else:
-            yield anyio.run(LOCAL[name], scale)
+            yield anyio.run(LOCAL[name], scale, backend_options={"use_uvloop": loop == "uvloop"})
 
 
 def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="a few calls each: the figures mean nothing")
     parser.add_argument("--only", action="append", choices=[*LOCAL, WIRE], help="this table alone; may be given again")
+    loops = ["uvloop", "asyncio"] if find_spec("uvloop") else ["asyncio"]
+    about = "the event loop; by default the one that the commands, fsspec and open_sync use"
+    parser.add_argument("--loop", choices=loops, default=loops[0], help=about)
     parser.add_argument("--json", type=Path, metavar="FILE", help="write every turn of every row to FILE too")
     return parser.parse_args(arguments)
 
