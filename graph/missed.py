@@ -32,6 +32,8 @@ from .lazy_attrs import frozen
 from .types import NULL_GFID, Gfid, Iatt
 
 MISSED_KEY = "volgraph.missed"
+ONE_NAME_KEY = "volgraph.missed-name"
+"""Beside a question for a page: only the entries of this name are needed. Older bricks answer with the whole page."""
 STOOD_KEY = "volgraph.stood"
 MOVED = b"moved"
 """Stands in place of a name, for the object that a rename moved."""

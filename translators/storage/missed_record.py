@@ -24,6 +24,7 @@ from volgraph.graph.missed import (
     MISSED_KEY,
     MOVED,
     NOTHING,
+    ONE_NAME_KEY,
     PAGE_BYTES,
     PART,
     STOOD_KEY,
@@ -128,7 +129,11 @@ class MissedRecord(ABC):
 
     def answer(self, call: Call) -> bytes:
         """The answer to getxattr of the root: one page of the record. The call's xdata names the object. EINVAL."""
-        return self.page(*object_of(call.asked(MISSED_KEY)))
+        gfid, after = object_of(call.asked(MISSED_KEY))
+        if not isinstance(name := call.asked(ONE_NAME_KEY), bytes):
+            return self.page(gfid, after)
+        check_name(NULL_GFID, name)  # it becomes a part of a path, and a peer may send any bytes
+        return pack(Missed(name, copy, stood) for copy, stood in sorted(self._parts(gfid, name).items()))
 
     def forget_asked(self, call: Call) -> None:
         """removexattr of the root: forget the entries that the call's xdata names. EINVAL; EAGAIN some are left: call

@@ -39,6 +39,7 @@ reads: how a read finds a good copy
     listing              the directory of one child
     listed_copies        learn from a listing which copies of its objects are good
     joined_listing, missing_names    the names of all copies in one listing
+    names_beside         the names that a copy has for an object in one directory
 
 locks: how a lock is taken on all children
     child_locks, held    for transactions and healers

@@ -51,6 +51,7 @@ from .locks.application_locks import ApplicationLocks
 from .locks.caller_locks import CallerLocks
 from .locks.open_files import OpenFiles
 from .reads.choice import ReadChoice
+from .reads.names_beside import NamesBeside
 from .replica_set import ReplicaSet
 
 
@@ -85,6 +86,7 @@ class Assembly(ReplicaSet):
         )
         self.suspects = Suspects(copies)
         self.clocks = Clocks(copies, self.suspects, clock)
+        self.names_beside = NamesBeside(copies, clock)
         self.choice = ReadChoice.asked_of(self)
         self.choice.know_client(salt[0])
         self.transactions = OpenTransactions(self)

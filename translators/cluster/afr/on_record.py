@@ -18,6 +18,7 @@ from volgraph.graph.missed import (
     LACKED,
     MISSED_KEY,
     NOTHING,
+    ONE_NAME_KEY,
     UNKNOWN,
     Missed,
     Stood,
@@ -129,10 +130,10 @@ async def missed_nothing_at(
     """The `children` whose record lists names that they missed in a directory, but not this one. For a copy that is
     being filled the record does not list all."""
     missed, named = await missed_at(afr, call, gfid, name), set[int]()
-    for _, blamed in await _told(afr, call, gfid, partial(_page, after=None)):
+    unchanged = frozenset(child for child in children if missed.get(child, LACKED) == LACKED)
+    for _, blamed in await _told(afr, call, gfid, partial(_page, after=None)) if unchanged else ():
         named.update(blamed)
-    named -= afr.copies.unfilled
-    return frozenset(child for child in children if child in named and missed.get(child, LACKED) == LACKED)
+    return (unchanged & named) - afr.copies.unfilled
 
 
 async def keeps_record(node: Translator, call: Call) -> bool:
@@ -190,8 +191,9 @@ async def _listed(node: Translator, call: Call, gfid: Gfid, name: bytes) -> list
 
 
 async def _page(node: Translator, call: Call, gfid: Gfid, after: Missed | None, name: bytes = b"") -> list[Missed]:
+    asked = {MISSED_KEY: page_of(gfid, after), **({ONE_NAME_KEY: name} if name else {})}
     try:
-        reply = await node.getxattr(call.with_xdata({MISSED_KEY: page_of(gfid, after)}), ROOT_LOC, MISSED_KEY)
+        reply = await node.getxattr(call.with_xdata(asked), ROOT_LOC, MISSED_KEY)
     except OSError as error:
         if error.errno in NO_RECORD:
             return await _listed(node, call, gfid, name) if name or after is None else []

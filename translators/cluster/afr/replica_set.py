@@ -21,6 +21,7 @@ from .clocks import Clocks
 from .copies import Copies
 from .healing.report import HealReport
 from .reads.choice import ReadChoice
+from .reads.names_beside import NamesBeside
 from .settings import AfrSettings
 
 
@@ -66,6 +67,7 @@ class ReplicaSet(AfrSettings):
     suspects: Suspects = attrs.field(init=False, repr=False)
     clocks: Clocks = attrs.field(init=False, repr=False)
     choice: ReadChoice = attrs.field(init=False, repr=False)
+    names_beside: NamesBeside = attrs.field(init=False, repr=False)
     transactions: Transactions = attrs.field(init=False, repr=False)
     healer: Healer = attrs.field(init=False, repr=False)
     filling: FillingCopies = attrs.field(init=False, repr=False)

@@ -72,8 +72,12 @@ async def was_moved_by_hand(
     if len(iatts) != 1 or not absent:
         return False
     [(gfid, iatt)] = iatts.items()
+    if not iatt.is_dir and not await _lives_on(afr, gfid, absent):
+        return False
     in_same_directory = iatt.is_dir and not absent.isdisjoint(afr.copies.unfilled)
     if any(copy.record.pending[child][Kind.ENTRY] for copy in parent.copies.values() for child in absent):
+        if await _was_only_missed(afr, parent, loc, gfid, absent):
+            return False
         missed = await missed_by_copies(afr, afr.copies.own_call(), loc.parent)
         absent -= {child for parts in missed.values() for child, stood in parts.items() if stood.gfid == gfid}
         absent -= {child for child, stood in missed.get(loc.name, {}).items() if stood == UNKNOWN}
@@ -89,6 +93,25 @@ async def was_moved_by_hand(
     if iatt.size > QUICK_BYTES_MAX and iatt.is_file and iatt.nlink == 1:
         if disagree(await look_surely(afr, afr.copies.own_call(), loc, None, outcomes)):  # else a client has moved it
             afr.copies.parted.add(gfid)
+        return False
+    return True
+
+
+async def _was_only_missed(afr: ReplicaSet, parent: Inspection, loc: Loc, gfid: Gfid, absent: Collection[int]) -> bool:
+    """The usual reason why copies lack a name: the volume has put the object there while they were away. They have it
+    at no other name here, but for those that the volume has taken from it.
+
+    This reads only the record of these names. Thousands may have been missed, and each one comes here."""
+    call = afr.copies.own_call()
+    missed = await missed_at(afr, call, loc.parent, loc.name)
+    if any(missed.get(child, LACKED) == LACKED or child not in parent.copies for child in absent):
+        return False
+    try:
+        for child in sorted(absent):
+            for name in await afr.names_beside.of(gfid, child, parent.copies[child].iatt):
+                if (await missed_at(afr, call, loc.parent, name)).get(child, LACKED).gfid != gfid:
+                    return False
+    except OSError:
         return False
     return True
 
