@@ -33,6 +33,7 @@ from volgraph import HealReport
 from volgraph.graph.last_equal import Equality, Look
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.healing import counted_edits, edits
+from volgraph.translators.cluster.afr.reads import without_gfid
 from volgraph.translators.storage import last_equal
 from volgraph.translators.storage.posix.last_equal import FILE_NAME
 
@@ -406,3 +407,30 @@ def test_a_time_that_the_volume_has_put_back_is_no_edit(a: Path, b: Path) -> Non
         vol.utime("/x", (1000, 1000))
     assert healed(a, b) == {"x": b"old"}
     assert (b / "x").stat().st_mtime == 1000
+
+
+@pytest.mark.parametrize("first", ["read", "write", "heal"])
+@pytest.mark.parametrize("edited", "ab")
+def test_an_edit_is_followed_though_the_editor_has_kept_the_old_file(a: Path, b: Path, edited: str, first: str) -> None:
+    verified(a, b, x=b"old")
+    disk = a if edited == "a" else b
+    (disk / "x").rename(disk / "x~")
+    in_place(disk / "x", b"edited")
+    rested(disk / "x")
+    with mirror(a, b) as vol:
+        if first == "read":
+            assert vol.read_bytes("/x") == b"edited"
+        if first == "write":
+            vol.write_bytes("/x", b"written")
+    assert healed(a, b, full=True) == {"x": b"written" if first == "write" else b"edited", "x~": b"old"}
+
+
+def test_a_long_file_with_a_backup_is_not_read_until_a_heal(a: Path, b: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(without_gfid, "QUICK_BYTES_MAX", 1)
+    verified(a, b, x=b"old")
+    (a / "x").rename(a / "x~")
+    in_place(a / "x", b"edited")
+    rested(a / "x")
+    with mirror(a, b) as vol, pytest.raises(OSError, match="the copies differ"):
+        vol.read_bytes("/x")
+    assert healed(a, b, full=True) == {"x": b"edited", "x~": b"old"}

@@ -3,6 +3,7 @@
 import os
 import shutil
 import time
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,8 @@ from volgraph.graph.whole_listing import entries_of
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.healing import crawl
 from volgraph.translators.cluster.afr.healing.deadlocks import way_up
+from volgraph.translators.storage.posix.brick import Brick
+from volgraph.translators.storage.posix.missed_record import RecordOnDisk
 
 
 @pytest.mark.parametrize("full", [False, True], ids=["after it was seen", "by a full heal"])
@@ -587,3 +590,45 @@ def test_files_that_were_moved_by_hand_into_a_new_folder_are_files_of_their_own(
     with mirror(a, b) as vol:
         vol.write_bytes("/x", b"new")
     assert healed(a, b) == {"x": b"new", **dict.fromkeys(("y", "best/x", "best/y"), b"precious")}
+
+
+@pytest.mark.parametrize("missed", ["made", "renamed", "moved here", "replaced", "removed"])
+def test_a_name_that_a_copy_has_missed_costs_no_more_if_it_has_missed_many(
+    a: Path, b: Path, missed: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Counted are the entries of the record that are read, and the objects that the bricks look at."""
+    steps = Counter[str]()
+    for kind, method in ((RecordOnDisk, "_parts"), (Brick, "find_and_repair")):
+        monkeypatch.setattr(kind, method, counting(steps, getattr(kind, method)))
+    cost = []
+    for count in (10, 40):
+        here, there, names = f"/here-{count}", f"/there-{count}", [str(number) for number in range(count)]
+        with mirror(a, b) as vol:
+            for folder in (here, there):
+                vol.mkdir(folder)
+                for name in names:
+                    vol.write_bytes(f"{folder}/{name}", b"old")
+        with away(b), mirror(a, b) as vol:
+            for name in names:
+                if missed == "made":
+                    vol.write_bytes(f"{here}/{name}-new", b"new")
+                elif missed == "removed":
+                    vol.unlink(f"{here}/{name}")
+                else:
+                    new = name if missed == "replaced" else f"{name}-new"
+                    vol.rename(f"{here if missed == 'renamed' else there}/{name}", f"{here}/{new}")
+        with mirror(a, b) as vol:
+            steps.clear()
+            for entry in vol.scandir(here):
+                vol.read_bytes(entry.path)
+            cost.append(steps.total() / count)
+        healed(a, b)
+    assert cost[1] <= cost[0] * 1.1
+
+
+def counting(steps: Counter[str], method):
+    def counted(*args):
+        steps[method.__name__] += 1
+        return method(*args)
+
+    return counted

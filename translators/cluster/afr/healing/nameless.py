@@ -17,7 +17,7 @@ from contextlib import suppress
 import anyio.lowlevel
 import attrs
 
-from volgraph.graph import Entry, Gfid, Iatt, Loc
+from volgraph.graph import Entry, Gfid, Iatt, Loc, ObjectsChanged
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.missed import Stood
@@ -28,6 +28,10 @@ from ..reads.inspecting import copies_of, look
 from ..reads.listing import COPYING, GLUSTERFS_OWN, attributes_of, entries_of
 from .healing import Healing
 from .judging_names import Judge
+from .keeping import give_own_gfid
+
+FILE = 8
+"""The `kind` of its entry."""
 
 
 @define(eq=False)
@@ -82,6 +86,7 @@ class Adoption:
             if name in self.damaged:
                 continue
             await anyio.lowlevel.checkpoint()
+            await self._part_backups(name, kinds, holders)
             await self._adopt(name, kinds, holders.setdefault(name, {}))
         return {name: holding for name, holding in holders.items() if holding}
 
@@ -96,6 +101,23 @@ class Adoption:
         healing.run.unreadable.setdefault(healing.gfid, set()).add(child)
         healing.damaged, healing.progress = frozenset((child,)), True
         raise healing.damage()
+
+    async def _part_backups(self, name: bytes, kinds: dict[int, int], holders: dict[bytes, dict[int, Iatt]]) -> None:
+        """Some editors rename the old file to `name~`, and write a new one. Give such a backup a gfid of its own: then
+        the new file can get the old one, and is an edit like any other."""
+        files = {iatt.gfid for iatt in holders.get(name, {}).values() if iatt.is_file and iatt.nlink == 1}
+        if len(files) != 1:
+            return
+        (gfid,) = files
+        for child in sorted(child for child, kind in kinds.items() if kind == FILE):
+            if self.judge.may_link(name, child) or not await self.healing.has(child, gfid):
+                continue
+            for other, holding in holders.items():
+                iatt = holding.get(child)
+                is_backup = iatt is not None and iatt.gfid == gfid and iatt.nlink == len(holding) == 1
+                if iatt is not None and is_backup and not self.judge.outdated(other, child):
+                    holding[child] = await give_own_gfid(self.healing, child, other, iatt, self._new_gfid())
+                    self.healing.afr.rise(ObjectsChanged(self.healing.afr, ((self.healing.gfid, other),)))
 
     async def _adopt(self, name: bytes, kinds: dict[int, int], holding: dict[int, Iatt]) -> None:
         """Give gfids to the objects at one name that have none. `kinds` are their types by child; `holding` is what the

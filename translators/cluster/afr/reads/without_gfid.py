@@ -5,9 +5,11 @@ from __future__ import annotations
 import errno
 from collections.abc import Collection, Sequence
 
-from volgraph.graph import Call, Gfid, Loc, Xdata, fail
+from volgraph.graph import Call, Gfid, Iatt, Loc, Xdata, fail
+from volgraph.graph.errors import CopiesDiffer
 
 from ..changelog import Kind
+from ..copies import QUICK_BYTES_MAX
 from ..locks.child_locks import EntryLock
 from ..locks.held import held
 from ..on_record import owe_contents
@@ -19,7 +21,7 @@ async def give_gfid(
     afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None, voters: Collection[int], have_parent: Sequence[int]
 ) -> None:
     """An object without a gfid was put there by a person. It gets the gfid that good copies have at this name, or else
-    the one that the caller asks for.
+    the one that the caller asks for. ENODATA: there is neither, as on a brick.
 
     The name is locked meanwhile on the children that have the directory. Otherwise two clients that find the object at
     once could give it two gfids.
@@ -35,7 +37,7 @@ async def give_gfid(
                 return  # the volume has made another object there meanwhile: a heal keeps both
             wanted = next(iter(known)) if len(known) == 1 else call.asked("gfid-req")
             if wanted is None:
-                raise fail(errno.EIO, f"{afr.name}: {loc.name!r} has no gfid yet")
+                raise fail(errno.ENODATA, f"{afr.name}: {loc.name!r} has no gfid yet")
             blaming = copies_of(afr.copies.keys, good)
             for child in nameless:
                 # The child is blamed for an object that stood there before. Because of this old blame a heal would
@@ -45,5 +47,19 @@ async def give_gfid(
                     await owe_contents(afr, own, Gfid(wanted), child, blaming)
             outcomes = await look(afr, call, loc, {**(asked or {}), "gfid-req": wanted})
     found = [outcome.value.iatt for outcome in outcomes.values() if outcome.value is not None]
-    if len(found) > 1 and found[0].is_file:
+    refusing = [child for child in nameless if child in good and outcomes[child].errno == errno.ENODATA]
+    if refusing and found and found[0].is_file and call.pid >= 0:
+        await _settle_backup(afr, loc, found[0], refusing[0])
+    elif len(found) > 1 and found[0].is_file:
         await afr.healer.examine(found[0].gfid)
+
+
+async def _settle_backup(afr: ReplicaSet, loc: Loc, file: Iatt, child: int) -> None:
+    """The child has the old file at another name, as an editor leaves it. A caller must neither read the old file in
+    the place of the new one, nor write to the backup. EIO: that takes a heal, as the backup is long."""
+    if file.size <= QUICK_BYTES_MAX:
+        await afr.healer.settle(loc.parent, b"")
+    outcomes = await look(afr, afr.copies.own_call(), loc)
+    if child in outcomes and outcomes[child].errno == errno.ENODATA:
+        raise CopiesDiffer(f"{afr.name}: a person has saved this file anew on one copy: run volgraph heal --verify")
+    await afr.healer.examine(file.gfid)
