@@ -4,6 +4,7 @@ import errno
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import anyio
@@ -12,7 +13,7 @@ import pytest
 import volgraph
 from tests.acceptance.conftest import Run
 from volgraph.command import main
-from volgraph.healing import look_over
+from volgraph.healing import drain, look_over
 from volgraph.translators import Afr, Posix, Unify
 
 
@@ -107,6 +108,61 @@ def test_a_stray_on_another_disk_does_not_take_the_name_of_a_file(folder: Path) 
     with volgraph.open_sync(joined(folder)) as volume:
         assert [each.kind for each in volume._portal.call(look_over, volume.graph)] == ["stray"]
         assert volume.read_bytes(name) == name.encode()
+
+
+def kinds(volume: volgraph.VolumeSync, **how: bool) -> list[str]:
+    return [each.kind for each in volume._portal.call(partial(look_over, volume.graph, **how))]
+
+
+def test_an_old_double_does_not_win_over_a_file_that_was_saved_anew(folder: Path) -> None:
+    name = on_b(folder)[0]
+    subprocess.run(["cp", "-a", folder / "b" / name, folder / "a"], check=True)
+    (folder / "b" / name).unlink()
+    (folder / "b" / name).write_bytes(b"saved anew")
+    for change, found in ((False, ["stray"]), (True, ["adopted"])):
+        with volgraph.open_sync(joined(folder)) as volume:
+            assert sorted(kinds(volume, change=change)) == found
+    with volgraph.open_sync(joined(folder)) as volume:
+        assert volume.read_bytes(name) == b"saved anew"
+
+
+def test_an_older_file_takes_the_name_of_a_lost_one_only_if_a_person_asks(folder: Path) -> None:
+    name = on_b(folder)[0]
+    (folder / "b" / name).rename(folder / "b" / "backup")
+    (folder / "b" / name).write_bytes(b"saved anew")
+    with volgraph.open_sync(joined(folder)) as volume:
+        assert volume.read_bytes(name) == b"saved anew"
+    (folder / "b" / "backup").rename(folder / "b" / name)
+    with volgraph.open_sync(joined(folder)) as volume:
+        assert sorted(kinds(volume)) == ["lost", "stray"]
+        assert kinds(volume, adopt=True) == ["adopted"]
+        assert volume.read_bytes(name) == name.encode()
+
+
+@pytest.mark.parametrize("what", ["saved anew", "a new name"])
+def test_a_disk_is_not_empty_if_a_person_has_saved_a_file_there_during_the_drain(folder: Path, what: str) -> None:
+    name = on_b(folder)[-1]
+
+    def save(moved: object) -> None:
+        if not (folder / "saved").exists() and (folder / "b" / name).exists():
+            (folder / "saved").touch()
+            if what == "saved anew":
+                (folder / "b" / name).rename(folder / "b" / "backup")
+            (folder / "b" / (name if what == "saved anew" else "new")).write_bytes(b"by hand")
+
+    with volgraph.open_sync(joined(folder)) as volume:
+        moved = volume._portal.call(drain, volume.graph, "b", save)
+        assert f"/{name if what == 'saved anew' else 'new'}".encode() in {each.path for each in moved.left}
+
+
+def test_what_ls_asks_of_a_file_that_is_away_is_no_error(folder: Path) -> None:
+    name = on_b(folder)[0]
+    (folder / "b").rename(folder / "away")
+    with volgraph.open_sync(joined(folder)) as volume:
+        for key, code in (("system.posix_acl_access", errno.ENODATA), ("user.tag", errno.ENOTCONN)):
+            with pytest.raises(OSError) as caught:
+                volume.getxattr(name, key)
+            assert caught.value.errno == code
 
 
 SPEC = """\

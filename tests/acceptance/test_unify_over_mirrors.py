@@ -3,6 +3,7 @@ and a photo with a single copy is told of."""
 
 import os
 import shutil
+import time
 from pathlib import Path
 
 import fsspec
@@ -49,6 +50,19 @@ def only_the_older_copy_is_here() -> None:
     assert main(["rm", "home.vol:/removed.jpg"]) == 0
     os.rename("blue", "blue.away")
     os.rename("red.away", "red")
+
+
+@pytest.mark.parametrize("seen_by_mirror", [False, True])
+def test_a_photo_that_is_saved_anew_on_both_disks_is_the_photo(seen_by_mirror: bool) -> None:
+    put(one_jpg=b"old")
+    time.sleep(0.02)  # the times of a disk are coarse
+    for disk in ("red", "blue"):
+        Path(disk, "saving").write_bytes(b"saved anew")
+        Path(disk, "saving").rename(Path(disk, "one.jpg"))
+    with volgraph.open_sync("home.vol") as vol:
+        if seen_by_mirror:
+            vol.heal(verify=True)
+        assert vol.read_bytes("/one.jpg") == b"saved anew"
 
 
 # --- a mirror that lacks a copy --------------------------------------------------------------------------------------

@@ -256,10 +256,14 @@ class Moving:
             del self.moved.left[before:]
             files = self.moved.files
             async with alone(self.members, self.source) as mover:
-                await self._move_all(mover)
+                odd = await self._move_all(mover)
             is_lost, stays = not mover.holds, {each.why for each in self.moved.left[before:]}
             is_quiet = not (is_lost or stays or self.moved.files > files) and await self._is_as_listed()
-            if (is_quiet and was_quiet) or (stays and not is_lost and CHANGED not in stays):
+            if is_quiet and was_quiet:  # a person may have put something on the disk meanwhile
+                told = {each.path for each in self.moved.left}
+                self.moved.left += [each for each in odd if each.path not in told]
+                return
+            if stays and not is_lost and CHANGED not in stays:
                 return
             was_quiet = is_quiet
         if is_lost:
@@ -280,16 +284,18 @@ class Moving:
         self.report(self.moved)
         return odd
 
-    async def _move_all(self, mover: Alone) -> None:
-        """Ends early if the lock of the child is lost on the way."""
+    async def _move_all(self, mover: Alone) -> list[Left]:
+        """Ends early if the lock of the child is lost on the way. Returns what a heal has to look at."""
         self._linked.clear()
-        room = anyio.Semaphore(self.at_once)
+        room, odd = anyio.Semaphore(self.at_once), list[Left]()
         async with anyio.create_task_group() as group, aclosing(self._files()) as files:
             try:
                 async for file in files:
                     if self._ended or not mover.holds:
                         break
-                    if isinstance(file, File) and (names := self._all_names(file)):
+                    if isinstance(file, Left):
+                        odd.append(file)
+                    elif names := self._all_names(file):
                         await room.acquire()  # before it is decided where the file goes
                         group.start_soon(self._move, mover, names, room)
             except OSError as error:  # else it would come in a group of errors
@@ -298,6 +304,7 @@ class Moving:
             raise self._ended
         for names in self._linked.values():
             self.moved.left.append(Left(names[0].path, CHANGED))
+        return odd
 
     async def _is_as_listed(self) -> bool:
         """Has no name come to a directory of the child since the last walk listed it?"""

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from volgraph.graph import NULL_GFID, Call, Gfid, Iatt, Loc, LookedUp, Outcome, Translator, fail, fan_out
+from volgraph.graph.errors import CopiesDiffer
 from volgraph.graph.lazy_attrs import define
 
 from .debts import Debt, owe
@@ -47,7 +48,7 @@ class Found:
     twins: Sequence[Translator] = ()
     """The children that have the file, if there are several."""
     replaced_on: Translator | None = None
-    """The child that should have the file, if it has an object without a gfid at its name (see saved_anew.py)."""
+    """The holder, or the child that the label names, if it has another object at the name (see saved_anew.py)."""
 
     label: Label | None = None
     """Of a file: what the namespace says of its disk and its length."""
@@ -124,7 +125,7 @@ async def object_at(members: Members, call: Call, loc: Loc) -> Found:
         members.remember_place(entry.iatt.gfid, members.namespace, since)
         return Found(entry)
     found = await _ask_children(members, for_one_node(call), loc, entry)
-    members.remember_place(entry.iatt.gfid, found.holder, since)
+    members.remember_place(entry.iatt.gfid, found.holder if found.replaced_on is None else None, since)
     return found
 
 
@@ -170,11 +171,14 @@ def iatt_for(call: Call, found: Found) -> Iatt:
     can be listed, moved and removed.
 
     An afr above gets the error, as it may have another copy. So does a caller who asks for a file that is away and has
-    no label: a wrong size of 0 would tell programs that the file is empty.
+    no label: a wrong size of 0 would tell programs that the file is empty. A name that is in conflict on a mirror is
+    EIO, as it is there.
     """
     if found.trouble is None:
         return found.iatt
-    if asks_for_truth(call) or (found.is_away and found.entry.iatt.is_file and found.label is None):
+    if asks_for_truth(call) or isinstance(found.trouble, CopiesDiffer):
+        raise found.trouble
+    if found.is_away and found.entry.iatt.is_file and found.label is None:
         raise found.trouble
     return found.entry.iatt if found.label is None else found.label.on(found.entry.iatt)
 
@@ -227,20 +231,29 @@ async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp)
         attempts.append((members.ask_children, Loc(entry.iatt.gfid)))
     gfid = entry.iatt.gfid
     trouble: OSError | None = None
-    replaced_on = None
+    others = set[Translator]()
+    """The children that have another object at the name of a regular file."""
     for ask, asked in attempts:
         outcomes = await ask(Translator.lookup, call, asked)
-        if entry.iatt.is_file and any(each.child is known and each.errno == errno.ENODATA for each in outcomes):
-            replaced_on = known
+        if asked.named and entry.iatt.is_file:
+            others.update(each.child for each in outcomes if _is_another(gfid, each))
+        for each in outcomes:
+            if each.child is known and isinstance(each.error, CopiesDiffer):  # by its gfid it would be one of two
+                return Found(entry, trouble=each.error, label=label)
         try:
             holder = only_holder(gfid, outcomes)
             if holder is not None:
                 held = of_same_type(entry.iatt, holder)
+                replaced_on = next((child for child in (known, holder.child) if child in others), None)
                 return Found(entry, holder.child, held, asked.named, replaced_on=replaced_on, label=label)
         except OSError as error:
             trouble = error
             having = [each.child for each in outcomes if each.value is not None and each.value.iatt.gfid == gfid]
             if having:
                 return Found(entry, trouble=trouble, twins=having if len(having) > 1 else (), label=label)
-    is_lost = trouble is None
+    is_lost, replaced_on = trouble is None, known if known in others else None
     return Found(entry, trouble=trouble or lost(members, gfid), is_lost=is_lost, replaced_on=replaced_on, label=label)
+
+
+def _is_another(gfid: Gfid, outcome: Outcome[LookedUp]) -> bool:
+    return outcome.errno == errno.ENODATA or (outcome.value is not None and outcome.value.iatt.gfid != gfid)

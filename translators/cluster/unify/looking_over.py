@@ -37,7 +37,7 @@ from .misplaced_directories import MisplacedDirectories
 from .paying import is_at, mode_and_owner, pay
 from .relocating import only_mover
 from .same_files import difference
-from .saved_anew import follow_saved_file
+from .saved_anew import follow_saved_file, is_saved_anew
 from .strays import DIRECTORY, free_names, is_of_disk
 from .transaction import read_settled
 
@@ -87,6 +87,8 @@ class LookingOver:
     """Where children have files that the namespace has under another name: the child, the place and its path."""
     _older: dict[Gfid, tuple[Loc, Label, Translator]] = attrs.field(factory=dict)
     """Files that have gone back in time. Their labels are written last: a heal that is killed before has named none."""
+    _saved_anew: set[Gfid] = attrs.field(factory=set)
+    """Files in whose place another one stands, which is not entered as this walk changes nothing."""
     _misplaced: MisplacedDirectories = attrs.field(init=False)
     _decided: set[Gfid] = attrs.field(factory=set)
     """Doubles with several names of which the version on `keep` counts. It does so under all these names."""
@@ -271,7 +273,7 @@ class LookingOver:
         """Find out whether a file is on one child, as it should be."""
         members = self.members
         labelled = None if label is None else members.child_with(label.disk)
-        if labelled is not None and labelled in members.children_away:
+        if (labelled is not None and labelled in members.children_away) or iatt.gfid in self._saved_anew:
             return
         if not holders and any(map(why_maybe_old, members.children if labelled is None else (labelled,))):
             return  # the copy that is away may have it
@@ -291,7 +293,7 @@ class LookingOver:
             if label is not None and labelled is holders[0] and _is_older(held, label):
                 self._report("older", path, holders, f"{_version(held)}; the volume had {_version(label)}")
                 self._older[iatt.gfid] = loc, label, holders[0]
-            elif (
+            elif self.change and (
                 label is None
                 or labelled is not holders[0]
                 or (label.size, label.mtime_ns) != (held.size, held.mtime_ns)
@@ -374,9 +376,8 @@ class LookingOver:
                 continue
             if known is not None and entry.iatt is None and await self._is_listed_blindly(child, loc, known[0]):
                 continue
-            if known is not None and known[0].is_file and not gfid and await self._follows(child, loc, known[0].gfid):
-                self._report("adopted", at, (child,), "it was saved anew on that disk")
-                adopted = True
+            if known is not None and known[0].is_file and await self._is_saved_anew(child, loc, at, known[0].gfid):
+                adopted = adopted or self.change
             elif gfid and await is_at(self.members, self.members.namespace, gfid, Loc(gfid)):
                 if entry.kind == DIRECTORY:
                     self._misplaced.found[child, gfid] = loc
@@ -393,9 +394,18 @@ class LookingOver:
                 self._report("stray", at, (child,), "another object has this name" if known is not None else "")
         return adopted
 
-    async def _follows(self, child: Translator, loc: Loc, gfid: Gfid) -> bool:
-        """Enter a file that was saved anew on its disk."""
-        return self.change and await follow_saved_file(self.members, child, loc, gfid)
+    async def _is_saved_anew(self, child: Translator, loc: Loc, path: bytes, gfid: Gfid) -> bool:
+        """Enter what a child has at the name of the file `gfid`, if it was saved anew there, or the file is lost."""
+        members = self.members
+        if self.change:
+            if is_new := await follow_saved_file(members, child, loc, gfid, self.adopt and self._is_wanted(path)):
+                self._report("adopted", path, (child,), "in the place of the file that had this name")
+            return is_new
+        old = await read_settled(members, lambda: find(members, members.own_call(), loc))
+        if is_new := await is_saved_anew(members, child, loc, old):
+            self._report("stray", path, (child,), "it was saved anew on that disk: any heal enters it")
+            self._saved_anew.add(gfid)
+        return is_new
 
     async def _is_listed_blindly(self, child: Translator, loc: Loc, known: Iatt) -> bool:
         """A mirror lists a file without attributes while its copies differ. It is the file of the namespace all the

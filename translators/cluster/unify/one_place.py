@@ -34,6 +34,7 @@ from volgraph.graph import (
 )
 
 from . import access_lists
+from .holders import asks_for_truth
 from .labels import label_written, write_label
 from .leases import Lease
 from .looking import look_at_disks
@@ -45,6 +46,8 @@ R = TypeVar("R")
 HEAL_INDEX_KEYS = frozenset(("glusterfs.xattrop_index_gfid", "glusterfs.xattrop_dirty_gfid"))
 """The indexes of objects with marks. Each member has an index of its own marks, and no member has all. So a unify shows
 no index, and a healer above walks the tree."""
+ASKED_BY_LS = access_lists.KEYS | {"security.selinux"}
+"""`ls -l` asks for these. The namespace answers for a file that is away: else each such file would get an error."""
 
 
 @attrs.define(eq=False)
@@ -195,7 +198,12 @@ class OnePlace(Translator):
 
     async def getxattr(self, call: Call, loc: Loc, name: str | None) -> Xattrs:
         self._refuse_read(name)
-        return self._without_own(await self._at_loc(call, loc, lambda place, loc: place.getxattr(call, loc, name)))
+        try:
+            return self._without_own(await self._at_loc(call, loc, lambda place, loc: place.getxattr(call, loc, name)))
+        except OSError as error:
+            if error.errno != errno.ENOTCONN or name not in ASKED_BY_LS or asks_for_truth(call):
+                raise
+        return await self.members.namespace.getxattr(call, loc, name)
 
     async def fgetxattr(self, call: Call, fd: Fd, name: str | None) -> Xattrs:
         self._refuse_read(name)

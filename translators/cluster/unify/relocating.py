@@ -43,7 +43,7 @@ from .intents import Intent, declare
 from .labels import Label, set_label
 from .leases import surely_unlock
 from .members import Members
-from .paying import pay
+from .paying import is_at, pay
 from .strays import in_free_place
 from .transaction import change_names
 from .verdict import ABSENT
@@ -189,6 +189,8 @@ class Relocation:
                     raise Stays(CHANGED) from None
                 raise
             if entry.iatt.gfid != self.gfid or entry.iatt.nlink != len(self.names):
+                raise Stays(CHANGED)
+            if not await is_at(members, self.source, self.gfid, loc):  # a person has saved it anew on the disk
                 raise Stays(CHANGED)
         label = Label.of(members, entry)
         if label is not None and label.disk != members.disk_of(self.source):
