@@ -65,6 +65,19 @@ def test_a_photo_that_is_saved_anew_on_both_disks_is_the_photo(seen_by_mirror: b
         assert vol.read_bytes("/one.jpg") == b"saved anew"
 
 
+@pytest.mark.parametrize("new", ["best.jpg", "trip/day/best.jpg"])
+def test_a_photo_that_is_renamed_on_one_disk_is_adopted_as_a_file_of_its_own(new: str) -> None:
+    with volgraph.open_sync("home.vol") as vol:
+        vol.makedirs("/trip/day")
+        vol.write_bytes("/trip/one.jpg", b"precious")
+    Path("red/trip/one.jpg").rename(Path("red", new))
+    main(["heal", "--adopt", "home.vol"])
+    with volgraph.open_sync("home.vol") as vol:
+        vol.write_bytes("/trip/one.jpg", b"new")
+        others = [f"{at}/{name}" for at, _, names in vol.walk("/") for name in names if name != "one.jpg"]
+        assert {vol.read_bytes(path) for path in others} == {b"precious"}
+
+
 # --- a mirror that lacks a copy --------------------------------------------------------------------------------------
 
 

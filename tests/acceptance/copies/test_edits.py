@@ -434,3 +434,13 @@ def test_a_long_file_with_a_backup_is_not_read_until_a_heal(a: Path, b: Path, mo
     with mirror(a, b) as vol, pytest.raises(OSError, match="the copies differ"):
         vol.read_bytes("/x")
     assert healed(a, b, full=True) == {"x": b"edited", "x~": b"old"}
+
+
+def test_a_file_that_is_saved_anew_is_read_though_the_copy_has_missed_other_names(a: Path, b: Path) -> None:
+    verified(a, b, x=b"old")
+    with away(b), mirror(a, b) as vol:
+        vol.write_bytes("/other", b"other")
+    as_a_new_file(b / "x", b"edited")
+    rested(b / "x")
+    with mirror(a, b) as vol:
+        assert vol.read_bytes("/x") == b"edited"

@@ -22,7 +22,7 @@ from tests.acceptance.copies.histories import (
     refused,
     synced,
 )
-from volgraph.graph import ROOT_GFID, Call
+from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.graph.whole_listing import entries_of
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.healing import crawl
@@ -422,16 +422,20 @@ def test_a_directory_of_which_a_copy_lacks_names_is_removed_before_a_heal(a: Pat
 
 @pytest.mark.parametrize("goes", ["removed", "replaced", "moved away"])
 def test_what_somebody_put_at_a_name_of_the_volume_outlives_what_stood_there(a: Path, b: Path, goes: str) -> None:
-    """The copy has missed another change in that directory, so the heal does not trust its names."""
+    """The copy has missed another change in that directory, so the heal does not trust its names. The file is saved
+    between the lookup and the change, as it can be below a mount."""
     synced(a, b, x=b"old", y=b"old too")
     with away(b), mirror(a, b) as vol:
         vol.write_bytes("/z", b"new")
-    as_a_new_file(b / "x", b"by hand")
     with mirror(a, b) as vol:
+        afr = vol.graph.top
+        x, y = (vol._portal.call(vol._wrapped._paths.find, path).loc for path in ("/x", "/y"))
+        as_a_new_file(b / "x", b"by hand")
         if goes == "removed":
-            vol.unlink("/x")
+            vol._portal.call(afr.unlink, Call(), x)
         else:
-            vol.rename("/y", "/x") if goes == "replaced" else vol.rename("/x", "/w")
+            names = (y, x) if goes == "replaced" else (x, Loc(parent=ROOT_GFID, name=b"w"))
+            vol._portal.call(afr.rename, Call(), *names)
     left = {
         "removed": {"x": b"by hand", "y": b"old too"},
         "replaced": {"x": b"old too", "x.conflict-b": b"by hand"},
@@ -632,3 +636,41 @@ def counting(steps: Counter[str], method):
         return method(*args)
 
     return counted
+
+
+@pytest.mark.parametrize("first", ["write", "heal"])
+@pytest.mark.parametrize("kept", ["e/keep", "e/zzz"])
+def test_a_file_that_a_person_and_the_volume_have_both_moved_is_two_files(
+    a: Path, b: Path, kept: str, first: str
+) -> None:
+    synced(a, b, draft=b"precious")
+    with mirror(a, b) as vol:
+        vol.mkdir("/e")
+    (b / "draft").rename(b / kept)
+    with away(b), mirror(a, b) as vol:
+        vol.rename("/draft", "/e/final")
+    if first == "heal":
+        healed(a, b)
+    with mirror(a, b) as vol:
+        vol.write_bytes("/e/final", b"new")
+    assert healed(a, b, full=True) == {"e/final": b"new", kept: b"precious"}
+
+
+def test_a_file_that_a_person_has_moved_to_a_folder_without_marks_is_a_file_of_its_own(a: Path, b: Path) -> None:
+    synced(a, b, draft=b"precious")
+    with mirror(a, b) as vol:
+        vol.mkdir("/e")
+    (b / "draft").rename(b / "e/keep")
+    with away(b), mirror(a, b) as vol:
+        vol.rename("/draft", "/final")
+    with mirror(a, b) as vol:
+        vol.heal()
+        vol.write_bytes("/final", b"new")
+    assert healed(a, b, full=True) == {"final": b"new", "e/keep": b"precious"}
+
+
+def test_of_three_copies_one_has_a_file_at_another_name_and_one_at_none(a: Path, b: Path, c: Path) -> None:
+    synced(a, b, c, x=b"precious")
+    (a / "x").unlink()
+    (c / "x").rename(c / "moved")
+    assert healed(a, b, c, full=True) == {"x": b"precious", "moved": b"precious"}

@@ -15,7 +15,7 @@ from time import localtime, strftime
 
 import attrs
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Entry, Gfid, Iatt, Loc, State, Translator, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Gfid, Iatt, Loc, State, Translator, fail
 from volgraph.graph.lazy_attrs import define, frozen
 from volgraph.graph.missed import CLOCKS_DIFFER_NS
 from volgraph.graph.whole_listing import entries_of
@@ -249,7 +249,15 @@ class LookingOver:
         return inside
 
     async def _entries(self, child: Translator, directory: Gfid) -> dict[bytes, Entry]:
-        return {each.name: each for each in await entries_of(child, self.members.own_call(), directory, True)}
+        """A mirror lists a file without attributes if a person has renamed it on one disk. It makes two files of the
+        two names when a program looks one up. If they were entered before that, a write to one would change both."""
+        entries = await entries_of(child, self.members.own_call(), directory, True)
+        for entry in entries if self.change and child.below else ():
+            if entry.iatt is None and entry.kind != DIRECTORY:
+                with suppress(OSError):
+                    entry.iatt = (await child.lookup(Call(), Loc(parent=directory, name=entry.name))).iatt
+                    entry.gfid = entry.iatt.gfid
+        return {each.name: each for each in entries}
 
     async def _names(self, directory: Gfid) -> dict[bytes, tuple[Iatt, Label | None]]:
         """What the namespace has in a directory."""

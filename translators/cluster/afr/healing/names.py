@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 
 import attrs
 
-from volgraph.graph import NULL_GFID, Gfid, Iatt, ObjectsChanged
+from volgraph.graph import NULL_GFID, Gfid, Iatt, Loc, ObjectsChanged
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.missed import LACKED, Missed, copy_tag
@@ -19,16 +19,18 @@ from volgraph.translators.cluster.file_names import is_kept_version
 
 from ..changelog import Kind
 from ..on_record import keeps_record
+from ..reads.inspecting import copies_of, look
 from ..reads.listing import ASIDE
 from ..verdict import conflict
 from .damage import blame_for_names
-from .healing import AfterOthers, Healing, NotNow, SplitBrain
+from .healing import AfterOthers, Healing, NotNow, SplitBrain, lacking
 from .judging_names import Decision, Judge, holders_of
 from .keeping import give_own_gfid, keep_name_beside
 from .missing_files import MissingFile, MissingFiles, can_make_whole
 from .nameless import Adoption
 from .places import Places
 from .removed_directories import forget_removed_directories, forget_tree
+from .renamed_files import has_name_from_a_person
 from .report import Conflict
 from .simple_files import BYTES_MAX
 from .stand_ins import nobody_has_bytes
@@ -234,7 +236,8 @@ class Names:
                 self.holders[name][child] = self.holders[name][min(self.decisions[name].by)]
                 self.changed = self.healing.progress = True
             self.healing.heals_along(missing.begun)
-        await self._for_each(self._fill, self._new_names_first())
+        await self._for_each(self._part, self._new_names_first())
+        await self._for_each(self._fill, sorted(self.holders))
         if versions := list(filter(is_kept_version, self.holders)):
             await remember_versions(self.healing.afr, self.healing.gfid, versions)
         for (child, gfid), place in self.healing.strays.items():
@@ -244,8 +247,8 @@ class Names:
                 self.problems.append(f"{_text(place.name)}: the directory that it moved to must be healed first")
 
     def _new_names_first(self) -> list[bytes]:
-        """All names. Of a file that a person has renamed, the first one to be filled gets a new gfid. That has to be
-        the new name: programs may have the file open by the old one."""
+        """All names. Of a file that a person has renamed, the first one gets a new gfid. That has to be the new
+        name: programs may have the file open by the old one."""
         names = defaultdict[Gfid, list[tuple[int, bytes]]](list)
         for name, decision in self.decisions.items():
             if decision.iatt is not None and decision.iatt.is_file and decision.iatt.nlink == 1:
@@ -258,12 +261,12 @@ class Names:
         comes back is left out: it is told."""
         healing, everyone = self.healing, frozenset(self.healing.members)
         for name, holding in sorted(self.holders.items()):
-            iatt, by, lacking = self.decisions[name].iatt, self.decisions[name].by, everyone - holding.keys()
+            iatt, by, without = self.decisions[name].iatt, self.decisions[name].by, everyone - holding.keys()
             small = iatt is not None and iatt.is_file and iatt.nlink == 1 and iatt.size <= BYTES_MAX
-            if iatt is None or not small or not lacking or by != holding.keys() or name in self.damaged:
+            if iatt is None or not small or not without or by != holding.keys() or name in self.damaged:
                 continue
-            if not any((child, iatt.gfid) in healing.strays or self._comes_back(name, child) for child in lacking):
-                yield MissingFile(iatt.gfid, self.places.at(name), lacking)
+            if not any((child, iatt.gfid) in healing.strays or self._comes_back(name, child) for child in without):
+                yield MissingFile(iatt.gfid, self.places.at(name), without)
 
     def _comes_back(self, name: bytes, child: int) -> bool:
         """True if the child gets a name that may have been removed on purpose. There are two cases:
@@ -386,9 +389,6 @@ class Names:
         if decision.iatt is None or child in self.holders[name] or child in self.damaged.get(name, ()):
             return
         by_hand = not self.judge.may_link(name, child)
-        if by_hand and await self.places.renamed_by_hand(child, decision.iatt):
-            decision = self.decisions[name] = await self._made_own_file(name, decision.iatt, decision.by)
-        assert decision.iatt is not None
         if decision.iatt.is_dir:
             await self._keep_renamed_tree(name, child, decision.iatt.gfid, decision.by)
         else:
@@ -400,6 +400,20 @@ class Names:
             self.healing.came_back[name] = min(decision.by)
         self.changed = self.healing.progress = True
 
+    async def _part(self, name: bytes, child: int) -> None:
+        """Make two files of one, if the child lacks this name, and has the file at one that a person has given it. This
+        comes before any child gets the name: it would get the old gfid."""
+        decision = self.decisions[name]
+        if decision.iatt is None or child in self.holders[name] or child in self.damaged.get(name, ()):
+            return
+        has_missed_move = self.judge.may_link(name, child)
+        if has_missed_move and (child not in self.judge.named or self.judge.outcome_unknown):
+            return
+        if await self.places.renamed_by_hand(child, decision.iatt) and (
+            not has_missed_move or await has_name_from_a_person(self.healing, child, decision.iatt.gfid)
+        ):
+            self.decisions[name] = await self._made_own_file(name, decision.iatt, decision.by)
+
     async def _keep_renamed_tree(self, name: bytes, child: int, gfid: Gfid, holders: frozenset[int]) -> None:
         """The child is about to get a directory. If the volume has removed it, and a person has given it this name on a
         copy that was away, all that is in it stays."""
@@ -410,11 +424,20 @@ class Names:
 
     async def _made_own_file(self, name: bytes, iatt: Iatt, holders: frozenset[int]) -> Decision:
         """Give the file at this name a gfid of its own. One copy has the same gfid at another name only, because a
-        person renamed the file there. As one file, a write to either name would change both."""
-        new = self.healing.afr.seams.new_gfid()
+        person renamed the file there. As one file, a write to either name would change both.
+
+        The new file has no marks. So holders that have missed bytes, which another holder has, get it anew."""
+        healing, new = self.healing, self.healing.afr.seams.new_gfid()
+        if len(holders) > 1:
+            copies = copies_of(healing.afr.copies.keys, await look(healing.afr, healing.call, Loc(iatt.gfid)))
+            good = holders - lacking(copies) or holders
+            for child in sorted(holders - good):
+                await healing.child(child).unlink(healing.call, self.places.at(name))
+                del self.holders[name][child]
+            holders = good
         for child in sorted(holders):
-            self.holders[name][child] = await give_own_gfid(self.healing, child, name, iatt, new)
-        self.healing.afr.rise(ObjectsChanged(self.healing.afr, ((self.healing.gfid, name),)))
+            self.holders[name][child] = await give_own_gfid(healing, child, name, self.holders[name][child], new)
+        healing.afr.rise(ObjectsChanged(healing.afr, ((healing.gfid, name),)))
         return Decision(self.holders[name][min(holders)], holders)
 
 

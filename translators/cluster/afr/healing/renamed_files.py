@@ -10,8 +10,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
-from volgraph.graph import Gfid, Loc, children_first
+from volgraph.graph import Gfid, Loc, Translator, children_first
+from volgraph.graph.missed import LACKED
 
+from ..changelog import Kind
+from ..on_record import missed_at, missed_nothing_at
+from ..reads.inspecting import copies_of, look
+from ..reads.listing import ASIDE
 from .healing import AfterOthers, Healing
 from .whereabouts import stands
 
@@ -20,7 +25,7 @@ async def name_it_lacks(healing: Healing, source: int, sinks: Collection[int]) -
     """The name of the file on the source, if a sink has its old version at another one. None also if the name is not
     found soon (see `Whereabouts.find_soon`)."""
     old = [healing.child(sink) for sink in sorted(sinks) if healing.has_version(sink)]
-    local = [child for child in old if not any(node.remote for node in children_first(child))]
+    local = list(filter(_is_local, old))
     if not local or healing.copies[source].iatt.nlink > 1 or healing.gfid in healing.run.renamed:
         return None
     with suppress(OSError):
@@ -41,3 +46,27 @@ async def require_same_name(
         found(place.parent)
         healing.progress = True
         raise AfterOthers("a copy has it at another name: its directory must be healed first")
+
+
+async def has_name_from_a_person(healing: Healing, child: int, gfid: Gfid) -> bool:
+    """For a file that the volume has moved while the child was away: has a person renamed it there, too? Then its name
+    there is on no record, and nothing would remove it: both names would be one file for ever. False in any doubt."""
+    afr, node, call = healing.afr, healing.child(child), healing.call
+    if healing.away or afr.suspects.children or afr.afrs_below or not _is_local(node):
+        return False
+    place = await healing.run.whereabouts.find_soon(node, call, gfid)
+    if place is None or place.name.startswith(ASIDE) or not await stands(node, call, place, gfid):
+        return False
+    others = [other for other in healing.members if other != child]
+    if any([await stands(healing.child(other), call, place, gfid) for other in others]):
+        return False
+    copies = copies_of(afr.copies.keys, await look(afr, call, Loc(place.parent)))
+    if len(copies) < len(healing.members) or any(any(copy.record.dirty) for copy in copies.values()):
+        return False
+    if any(copy.record.pending[child][Kind.ENTRY] for copy in copies.values()):
+        return bool(await missed_nothing_at(afr, call, place.parent, place.name, [child]))
+    return (await missed_at(afr, call, place.parent, place.name)).get(child, LACKED) == LACKED
+
+
+def _is_local(child: Translator) -> bool:
+    return not any(node.remote for node in children_first(child))

@@ -12,7 +12,7 @@ from ..changelog import Kind
 from ..copies import QUICK_BYTES_MAX
 from ..locks.child_locks import EntryLock
 from ..locks.held import held
-from ..on_record import owe_contents
+from ..on_record import missed_nothing_at, owe_contents
 from ..replica_set import ReplicaSet
 from .inspecting import copies_of, look
 
@@ -33,7 +33,10 @@ async def give_gfid(
             good = {child: outcomes[child] for child in voters if child in outcomes}
             known = {outcome.value.iatt.gfid for outcome in good.values() if outcome.value is not None}
             nameless = [child for child, outcome in outcomes.items() if outcome.errno == errno.ENODATA]
-            if known and not any(child in good for child in nameless):
+            saved = [child for child in nameless if child in good]
+            if known and nameless and not saved:  # a copy that is behind may have missed only other names
+                saved = sorted(await missed_nothing_at(afr, own, loc.parent, loc.name, nameless))
+            if known and not saved:
                 return  # the volume has made another object there meanwhile: a heal keeps both
             wanted = next(iter(known)) if len(known) == 1 else call.asked("gfid-req")
             if wanted is None:
@@ -47,7 +50,7 @@ async def give_gfid(
                     await owe_contents(afr, own, Gfid(wanted), child, blaming)
             outcomes = await look(afr, call, loc, {**(asked or {}), "gfid-req": wanted})
     found = [outcome.value.iatt for outcome in outcomes.values() if outcome.value is not None]
-    refusing = [child for child in nameless if child in good and outcomes[child].errno == errno.ENODATA]
+    refusing = [child for child in saved if child in outcomes and outcomes[child].errno == errno.ENODATA]
     if refusing and found and found[0].is_file and call.pid >= 0:
         await _settle_backup(afr, loc, found[0], refusing[0])
     elif len(found) > 1 and found[0].is_file:
