@@ -433,15 +433,17 @@ def test_what_somebody_put_at_a_name_of_the_volume_outlives_what_stood_there(a: 
         as_a_new_file(b / "x", b"by hand")
         if goes == "removed":
             vol._portal.call(afr.unlink, Call(), x)
+        elif goes == "moved away":
+            vol._portal.call(afr.rename, Call(), x, Loc(parent=ROOT_GFID, name=b"w"))
         else:
-            names = (y, x) if goes == "replaced" else (x, Loc(parent=ROOT_GFID, name=b"w"))
-            vol._portal.call(afr.rename, Call(), *names)
+            with pytest.raises(OSError, match="a person must decide"):
+                vol._portal.call(afr.rename, Call(), y, x)
     left = {
         "removed": {"x": b"by hand", "y": b"old too"},
-        "replaced": {"x": b"old too", "x.conflict-b": b"by hand"},
+        "replaced": {"x": b"old", "x.conflict-b": b"by hand", "y": b"old too"},
         "moved away": {"x": b"by hand", "w": b"old", "y": b"old too"},
     }
-    assert healed(a, b) == {"z": b"new"} | left[goes]
+    assert healed(a, b, resolve="source=a" if goes == "replaced" else "") == {"z": b"new"} | left[goes]
 
 
 def test_a_file_that_was_moved_to_a_name_where_the_other_copy_made_one_is_a_conflict(a: Path, b: Path) -> None:

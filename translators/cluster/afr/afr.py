@@ -170,8 +170,7 @@ class Afr(Assembly):
                 await self.crawler.want_copies(there.gfid, self.wanted_copies.of(new.name))
         if _told(call, new):
             await self._spare_versions(new.gfid)
-            return await self.name_changes.move(call, old, new)
-        return await self.name_changes.move(call, old, new, self._spare_versions)
+        return await self.name_changes.move(call, old, new, None if call.pid < 0 else self._spare_versions)
 
     async def _spare_versions(self, gfid: Gfid) -> None:
         """Called before a caller removes or replaces a name of the object. The caller has seen one version of it, and

@@ -231,8 +231,7 @@ async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp)
         attempts.append((members.ask_children, Loc(entry.iatt.gfid)))
     gfid = entry.iatt.gfid
     trouble: OSError | None = None
-    others = set[Translator]()
-    """The children that have another object at the name of a regular file."""
+    others = set[Translator]()  # the children that have another object at the name of a regular file
     for ask, asked in attempts:
         outcomes = await ask(Translator.lookup, call, asked)
         if asked.named and entry.iatt.is_file:

@@ -232,8 +232,8 @@ def _is_stale(error: OSError) -> bool:
 class Move(NameChange[Renamed]):
     """A rename that was begun while a child is still asked what stands at the new name."""
 
-    expects_nothing: bool = attrs.field(kw_only=True)
-    """Whatever stands at the new name, the caller has not named it."""
+    seen: Gfid | None = attrs.field(kw_only=True)
+    """What the caller has seen at the new name. None: it replaces whatever stands there, in all its versions."""
     old: Loc = attrs.field(kw_only=True)
     looking: ReplyFuture[Iatt | None] = attrs.field(kw_only=True)
     in_the_way: bool = attrs.field(init=False, default=False)
@@ -244,10 +244,15 @@ class Move(NameChange[Renamed]):
         answers.expect(self.transaction.afr.children[0], self.looking)
         found = (yield Phase("look", lambda: answers))[0]
         self.error, replaced = found.error, found.value
-        self.in_the_way = replaced is not None and (replaced.is_dir or self.expects_nothing)
+        self.in_the_way = replaced is not None and (replaced.is_dir or self._may_have_unseen_versions(replaced))
         if self.error is None and not self.in_the_way:
             self.asks = {STOOD_KEY: expecting(NULL_GFID if replaced is None else replaced.gfid, self.old.gfid)}
             yield from super().operate()
+
+    def _may_have_unseen_versions(self, replaced: Iatt) -> bool:
+        if self.seen is None:
+            return False
+        return replaced.gfid != self.seen or not self.transaction.afr.copies.all_good(replaced.gfid)
 
 
 @define(eq=False)
@@ -380,7 +385,8 @@ class NameChanges:
         self, call: Call, old: Loc, new: Loc, spare: Callable[[Gfid], Awaitable[None]] | None = None
     ) -> Renamed:
         """Rename an object. A good copy tells what it replaces. If that is a folder, no client may put a name into it
-        until it is gone. `spare` is called with the gfid of what is replaced, if the caller has not named it."""
+        until it is gone. `spare` is called with the gfid of what is replaced: the look may have found an edit of a
+        person that the caller has not seen."""
         place = Loc(parent=new.parent, name=new.name)
         # A strict read of a directory waits for its lock, which this move would hold: it would wait for itself.
         at_once = not self._afr.strict_reads and not self._sharing_is_on
@@ -407,7 +413,7 @@ class NameChanges:
                     raise  # the object at the new name is still the same: the caller has to look for the old one again
 
     async def _move_while_looking(
-        self, call: Call, old: Loc, new: Loc, looking: Coroutine[Any, Any, Iatt | None], expects_nothing: bool
+        self, call: Call, old: Loc, new: Loc, looking: Coroutine[Any, Any, Iatt | None], spares: bool
     ) -> Renamed:
         """Lock the names and ask what stands at the new one in the same round."""
         locks, marked = [EntryLock.on(old), EntryLock.on(new)], [*map(Loc, _marked((old, new)))]
@@ -418,7 +424,7 @@ class NameChanges:
             (old, new),
             touched=(old, new),
             old=old,
-            expects_nothing=expects_nothing,
+            seen=new.gfid if spares else None,
             looking=self._afr.tasks.start(looking),
         )
         try:

@@ -172,7 +172,7 @@ class KnownChildren:
         nodes = {child.name: child for child in self._afr.children}
         older = {self._afr.children[child].name for child in self._milestones.gone_back}
         newer = {each for child in self._milestones.gone_back for each in self._milestones.witnesses(child)}
-        if older and newer <= self.kept_out and not can_be_filled:  # the disks that had the newer state are gone
+        if newer and newer <= self.kept_out and not can_be_filled:  # the disks that had the newer state are gone
             back = f"bring the disk of {' or '.join(map(self._afr.copies.name_of, sorted(newer)))} back"
             steps = {name: back if name in older else next_step(nodes[name], why) for name, why in self.reasons.items()}
             return {name: f"{why} ({steps[name]})" for name, why in self.reasons.items()}
