@@ -76,18 +76,12 @@ def requested_xattrs(call: Call) -> dict[str, bytes]:
     is not bytes."""
     wanted: dict[str, bytes] = {}
     xdata = call.xdata or {}
-    for key in _xattrs_among(tuple(xdata)):
-        value = xdata[key]
-        if key != xdata.get(PARENT_KEY):
+    for key, value in xdata.items():
+        if key.startswith(XATTR_NAMESPACES) and not is_bookkeeping(key) and key != xdata.get(PARENT_KEY):
             if not isinstance(value, (bytes, str)):
                 raise fail(errno.EINVAL, key)
             wanted[key] = value.encode() + b"\0" if isinstance(value, str) else bytes(value)
     return wanted
-
-
-@lru_cache(maxsize=1024)
-def _xattrs_among(keys: tuple[str, ...]) -> tuple[str, ...]:
-    return tuple(key for key in keys if key.startswith(XATTR_NAMESPACES) and not is_bookkeeping(key))
 
 
 def unknown_path(gfid: Gfid) -> bytes:
