@@ -244,15 +244,17 @@ class Move(NameChange[Renamed]):
         answers.expect(self.transaction.afr.children[0], self.looking)
         found = (yield Phase("look", lambda: answers))[0]
         self.error, replaced = found.error, found.value
-        self.in_the_way = replaced is not None and (replaced.is_dir or self._may_have_unseen_versions(replaced))
+        if replaced is not None:
+            unseen = self.seen is not None and _may_be_unseen(self.transaction.afr, replaced, self.seen)
+            self.in_the_way = replaced.is_dir or unseen
         if self.error is None and not self.in_the_way:
             self.asks = {STOOD_KEY: expecting(NULL_GFID if replaced is None else replaced.gfid, self.old.gfid)}
             yield from super().operate()
 
-    def _may_have_unseen_versions(self, replaced: Iatt) -> bool:
-        if self.seen is None:
-            return False
-        return replaced.gfid != self.seen or not self.transaction.afr.copies.all_good(replaced.gfid)
+
+def _may_be_unseen(afr: ReplicaSet, replaced: Iatt, seen: Gfid) -> bool:
+    """Can a copy hold a version of the object that the caller has not seen? The lookup of a rename may find an edit."""
+    return replaced.gfid != seen or not afr.copies.all_good(replaced.gfid)
 
 
 @define(eq=False)
@@ -385,8 +387,7 @@ class NameChanges:
         self, call: Call, old: Loc, new: Loc, spare: Callable[[Gfid], Awaitable[None]] | None = None
     ) -> Renamed:
         """Rename an object. A good copy tells what it replaces. If that is a folder, no client may put a name into it
-        until it is gone. `spare` is called with the gfid of what is replaced: the look may have found an edit of a
-        person that the caller has not seen."""
+        until it is gone. `spare` is called with the gfid of what is replaced, unless the caller has seen all of it."""
         place = Loc(parent=new.parent, name=new.name)
         # A strict read of a directory waits for its lock, which this move would hold: it would wait for itself.
         at_once = not self._afr.strict_reads and not self._sharing_is_on
@@ -398,7 +399,7 @@ class NameChanges:
                 pass
         replaced = await self.replaced(call, place)
         while True:
-            if spare is not None and replaced is not None:
+            if spare is not None and replaced is not None and _may_be_unseen(self._afr, replaced, new.gfid):
                 await spare(replaced.gfid)
             folder = Loc(replaced.gfid) if replaced is not None and replaced.is_dir else None
             gone = NULL_GFID if replaced is None else replaced.gfid

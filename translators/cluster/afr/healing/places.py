@@ -39,6 +39,8 @@ class Places:
 
     healing: Healing
     sources: frozenset[int]
+    _lacking: set[tuple[int, Gfid]] = attrs.field(init=False, factory=set)
+    """The files that `renamed_by_hand` has not found on a child, until they are put there."""
 
     def at(self, name: bytes) -> Loc:
         return Loc(parent=self.healing.gfid, name=name)
@@ -59,7 +61,10 @@ class Places:
             del healing.strays[child, iatt.gfid]  # not before: noted anew, it would count as progress in each pass
             return
         healing.strays.pop((child, iatt.gfid), None)
-        if not await healing.has(child, iatt.gfid):
+        # If all others have the file here, the heal of no other directory can have made it since the child was asked.
+        is_lacking = (child, iatt.gfid) in self._lacking and len(holders) + 1 == len(healing.members)
+        self._lacking.discard((child, iatt.gfid))
+        if is_lacking or not await healing.has(child, iatt.gfid):
             await self._make(child, name, iatt, holders, by_hand)
         elif iatt.is_dir:
             healing.run.with_two_places.add(iatt.gfid)
@@ -92,7 +97,9 @@ class Places:
         has renamed it."""
         if not iatt.is_file or iatt.nlink > 1 or (child, iatt.gfid) in self.healing.strays:
             return False
-        return await self.healing.has(child, iatt.gfid)
+        if not (has := await self.healing.has(child, iatt.gfid)):
+            self._lacking.add((child, iatt.gfid))
+        return has
 
     async def _to_record(self, witness: int, sink: int, iatt: Iatt, by_hand: bool) -> list[Missed]:
         """What goes on record with the blame for a new object:
