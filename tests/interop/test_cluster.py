@@ -19,6 +19,9 @@ from tests.interop.real_gluster import Gluster, Kept, Mount, wait_until
 from tests.interop.trees import fill_a_little, in_child, seen
 from tests.interop.volfiles import replicate_volfile
 from volgraph.command import main
+from volgraph.graph import ROOT_GFID, Gfid
+from volgraph.translators import Afr
+from volgraph.translators.cluster.afr.healing.crawl import Crawler
 from volgraph.volspec import parse
 
 pytestmark = pytest.mark.interop
@@ -137,6 +140,31 @@ def unequal(bricks: Sequence[Path]) -> list[str]:
     first, *others = (without_links(contents(brick)) for brick in bricks)
     found = [line for other in others for line in differences(first, other)]
     return found + [mark for brick in bricks for mark in marks(brick)]
+
+
+def test_a_heal_finds_what_the_real_healer_has_marked_since_it_began(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """glustershd fills a directory with empty files, marks them, and may leave them for its next round. Here the first
+    list of our heal is cut down to that directory."""
+    volume = cluster.volume("marked-later", "replica", "3", bricks=3, start=False)
+    volume.set(cluster_self_heal_daemon="off")
+    volume.start()
+    with volgraph.open_sync(volume.url) as vol:
+        vol.write_bytes("/f", b"old")
+        volume.kill_brick(1)
+        vol.write_bytes("/f", b"new")
+    volume.start()
+
+    async def only_the_root(*_: object) -> set[Gfid]:
+        return {ROOT_GFID}
+
+    monkeypatch.setattr(Crawler, "candidates", only_the_root)
+    with volgraph.open_sync(volume.url) as vol:
+        afr = vol.graph.find(Afr)[0]
+        wait_until(lambda: len(afr.copies.up) == 3, "the brick is back")
+        vol.heal()
+    assert (volume.bricks[1] / "f").read_bytes() == b"new"
 
 
 def test_a_brick_that_glusterd_replaces_takes_part(cluster: Cluster) -> None:

@@ -83,8 +83,8 @@ R = TypeVar("R")
 
 log = logging.getLogger("volgraph.afr")
 
-UNDER_CHANGE = "glusterfs.xattrop_dirty_gfid"
-INDICES = ("glusterfs.xattrop_index_gfid", UNDER_CHANGE)
+MISSED, UNDER_CHANGE = "glusterfs.xattrop_index_gfid", "glusterfs.xattrop_dirty_gfid"
+INDICES = (MISSED, UNDER_CHANGE)
 """The virtual directories in which a brick lists the objects that bear marks."""
 PASSES_MAX = 64
 """One heal may make another one possible. So what is left after a pass is tried again, in at most this many passes."""
@@ -477,6 +477,8 @@ class Crawler:
         waiting = {gfid} if gfid is not None else await self.candidates(everything)
         run.suspicious.update(self.lacking if gfid is None and run.is_asked_for else ())
         await self._pass_over(run, waiting)
+        if gfid is None and not everything and waiting and (later := await self._marked_by_glusterfs()):
+            await self._pass_over(run, later - waiting - run.outcome.keys())
         if hidden := {place.parent for place in run.strays.values() if place.name.startswith(ASIDE)}:
             homes = await self._homes_of_hidden(run)
             run.suspicious |= homes
@@ -496,6 +498,12 @@ class Crawler:
         for listener in self.listeners:
             listener(gfid, everything, report)
         return report
+
+    async def _marked_by_glusterfs(self) -> set[Gfid] | None:
+        """The index once more, if a healer of GlusterFS may be at work. It fills a directory with empty files, marks
+        them, and may leave them for its next round, minutes later. Our heal then finds the directory done."""
+        is_ours = all(getattr(server, "chains", False) for server in self.afr.servers)
+        return None if is_ours or len(self.afr.copies.up) < len(self.afr.children) else await self.marked([MISSED])
 
     async def _homes_of_hidden(self, run: WholeRun) -> set[Gfid]:
         """The directories in which other copies have what is still hidden on one copy, and all directories above. No
