@@ -41,6 +41,18 @@ def test_two_disks_that_were_in_use_before_have_the_files_of_both(a: Path, b: Pa
     assert healed(a, b, full=full) == {"x": b"on b", "y": b"on a"}
 
 
+@pytest.mark.parametrize("other", [b"on b", b"longer on b"])
+def test_two_files_at_one_name_are_a_conflict_though_a_third_copy_is_filled(
+    a: Path, b: Path, c: Path, other: bytes
+) -> None:
+    synced(a, b, c)
+    (a / "x").write_bytes(b"on a")
+    (b / "x").write_bytes(other)
+    with mirror(a, b, c) as vol:
+        assert conflicts(heal(vol, full=True)) == ["/x"]
+    assert sorted(healed(a, b, c, resolve="source=a").values()) == sorted([b"on a", other])
+
+
 def test_removing_what_one_copy_alone_has_removes_nothing_else(a: Path, b: Path) -> None:
     for name in "xyz":
         (b / name).write_bytes(b"on b")

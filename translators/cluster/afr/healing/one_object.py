@@ -59,6 +59,7 @@ async def _heal(healing: Healing, found: Callable[[Gfid], None]) -> Result:
     kinds = contents_of(next(iter(healing.copies.values())).iatt)
     if healing.run.thorough and healing.run.edits.counting and Kind.DATA in kinds:
         healing.run.edits.compared += 1
+    unseen = healing.compares and Kind.DATA in kinds and len(healing.copies) > 2 and healing.marked(Kind.DATA)
     for kind in kinds:
         healing.turn_to(kind)
         compared = healing.compares or (healing.run.resolving and kind is Kind.METADATA)
@@ -73,6 +74,8 @@ async def _heal(healing: Healing, found: Callable[[Gfid], None]) -> Result:
             if kind is Kind.DATA:
                 await agree_on_stand_ins(healing)
             healed = await HEALERS[kind](healing, found) or healed
+    if unseen:
+        await _compare_after_heal(healing, found)
     for kind in Kind:
         if kind not in kinds and not (kind is Kind.DATA and Kind.ENTRY in kinds):  # missed names count as data, too
             await _take_back_marks(healing, kind)
@@ -84,6 +87,19 @@ async def _heal(healing: Healing, found: Callable[[Gfid], None]) -> Result:
     if healed and Kind.DATA in kinds and (healing.compares or healing.followed):
         await _let_bricks_remember(healing)
     return Result.HEALED if healed else Result.NOTHING
+
+
+async def _compare_after_heal(healing: Healing, found: Callable[[Gfid], None]) -> None:
+    """A marked file is healed by its marks, without a comparison. But two copies that no mark blames may differ."""
+    healing.turn_to(Kind.DATA)
+    await healing.inspect()
+    healing.require_all()
+    if not healing.marked(Kind.DATA) and not await seem_alike(healing, Kind.DATA):
+        async with healing.holding(Kind.DATA):
+            await healing.require_one_mind_below(Kind.DATA)
+            await healing.inspect()
+            healing.require_all()
+            await heal_data(healing, found)
 
 
 async def _let_bricks_remember(healing: Healing) -> None:
