@@ -73,15 +73,32 @@ def is_made_by_heal(call: Call) -> bool:
 
 def requested_xattrs(call: Call) -> dict[str, bytes]:
     """The xattrs that a new object has from the start. A text is kept as in C, with a NUL. EINVAL any other value that
-    is not bytes."""
+    is not bytes; and the errors of `check_xattrs`."""
     wanted: dict[str, bytes] = {}
     xdata = call.xdata or {}
     for key, value in xdata.items():
-        if key.startswith(XATTR_NAMESPACES) and not is_bookkeeping(key) and key != xdata.get(PARENT_KEY):
-            if not isinstance(value, (bytes, str)):
-                raise fail(errno.EINVAL, key)
-            wanted[key] = value.encode() + b"\0" if isinstance(value, str) else bytes(value)
+        if _names_xattr(key) and key != xdata.get(PARENT_KEY):
+            if type(value) is not bytes:
+                value = _as_bytes(key, value)
+            if len(value) > XATTR_VALUE_BYTES_MAX:
+                raise fail(errno.E2BIG, key)
+            wanted[key] = value
     return wanted
+
+
+@lru_cache(maxsize=1024)
+def _names_xattr(key: str) -> bool:
+    """Does this key of a call's xdata ask for an xattr? The errors of `check_xattrs`."""
+    if not key.startswith(XATTR_NAMESPACES) or is_bookkeeping(key):
+        return False
+    check_xattrs({key: b""})
+    return True
+
+
+def _as_bytes(key: str, value: object) -> bytes:
+    if not isinstance(value, (bytes, str)):
+        raise fail(errno.EINVAL, key)
+    return value.encode() + b"\0" if isinstance(value, str) else bytes(value)
 
 
 def unknown_path(gfid: Gfid) -> bytes:

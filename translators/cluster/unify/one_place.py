@@ -39,7 +39,7 @@ from .labels import label_written, write_label
 from .leases import Lease
 from .looking import look_at_disks
 from .members import Members
-from .using import Opened, Wind, at_fd, at_loc, opened, wait_for_lock
+from .using import Opened, Wind, at_fd, at_loc, flushed, opened, wait_for_lock
 
 R = TypeVar("R")
 
@@ -108,7 +108,9 @@ class OnePlace(Translator):
     def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Awaitable[Written]:
         state: Opened | None = fd.slots.get(self)
         if state is not None and state.lease.held:
-            self.members.written.add(fd.gfid)
+            if not state.noted:
+                state.noted = True
+                self.members.written.add(fd.gfid)
             answer = state.lease.place.writev(call, fd, data, offset, flags)
             if isinstance(answer, ReadyReply):
                 return answer
@@ -171,7 +173,7 @@ class OnePlace(Translator):
     async def flush(self, call: Call, fd: Fd) -> Acknowledged:
         async def flush_and_label(place: Translator, _: Loc) -> Acknowledged:
             reply = await place.flush(call, fd)
-            self.members.written.discard(fd.gfid)
+            flushed(self.members, fd.gfid)
             await label_written(self.members, fd, place)
             return reply
 

@@ -52,6 +52,8 @@ class Opened:
     lease: Lease
     """Its `place` is the node on which the fd is open."""
     flags: int = os.O_RDWR
+    noted: bool = False
+    """The file is among `Members.written`: the next write need not see to that."""
 
 
 def opened(members: Members, fd: Fd, flags: int, place: Translator, since: int) -> None:
@@ -65,6 +67,13 @@ def closed(members: Members, fd: Fd) -> None:
         fds.discard(fd)
         if not fds:
             del members.open_files[fd.gfid]
+
+
+def flushed(members: Members, gfid: Gfid) -> None:
+    """The label of a file is about to be written. A later write through any fd outdates it again."""
+    members.written.discard(gfid)
+    for fd in members.open_files.get(gfid, ()):
+        fd.slots[members.unify].noted = False
 
 
 def at_loc(members: Members, call: Call, loc: Loc, wind: Wind[R]) -> Awaitable[R]:

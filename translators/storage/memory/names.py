@@ -27,7 +27,6 @@ from .. import acl as acls
 from .. import permission
 from ..heal_index import INDEX_OF_GFID
 from ..name_rules import (
-    check_xattrs,
     is_made_by_heal,
     refuse_user_xattrs,
     requested_file,
@@ -154,7 +153,6 @@ def _make(
     """Put a new object at a name, with the gfid and the xattrs that the call brings along."""
     gfid = requested_gfid(call)
     xattrs = requested_xattrs(call)
-    check_xattrs(xattrs)
     if call.uid:
         permission.check_search(call, parent)
         if name not in parent.names:

@@ -25,7 +25,7 @@ from volgraph.graph.whole_files import WholeFile
 
 from .. import acl
 from ..heal_index import INDEXES, index_of
-from ..name_rules import check_xattrs, requested_gfid, requested_xattrs
+from ..name_rules import requested_gfid, requested_xattrs
 from .brick import Brick, new_name
 from .failed_calls import attempt, is_at
 from .handles import handle_name
@@ -65,8 +65,6 @@ class Making:
         """
         brick, loc = self.brick, self.loc
         self.gfid, self.xattrs = requested_gfid(self.call), requested_xattrs(self.call)
-        if self.xattrs:
-            check_xattrs(self.xattrs)
         self._keeps_group = bool(self.parent_st.st_mode & mode_bits.S_ISGID)
         brick.unsynced_handles.named(loc.parent, self.gfid)
         try:
