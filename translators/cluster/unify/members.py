@@ -255,10 +255,11 @@ class Members:
         is_settled = state is not None and not (state.has_intent or state.only_listed) and self.is_alone
         return self.known_place(gfid) if is_settled else None
 
-    def remember_place(self, gfid: Gfid, place: Translator | None, since: int) -> None:
-        """`since`: the number of the newest lease when the search for the object began."""
+    def remember_place(self, gfid: Gfid, place: Translator | None, since: int) -> Lease | None:
+        """`since`: the number of the newest lease when the search for the object began. Returns `known_lease`."""
         state = self.inodes[gfid]
         state.lease, state.only_listed = self.leases.known_since(place, since), False
+        return state.lease
 
     def new_id(self) -> str:
         """The id of a new disk, as hexadecimal digits."""

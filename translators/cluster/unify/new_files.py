@@ -23,10 +23,11 @@ from .holders import entry_at, lost, object_at
 from .intents import Intent, intent_to_make, withdraw
 from .known_disks import read_draining
 from .labels import label_filled, label_of_new_file, write_label
+from .leases import Lease
 from .members import Members
 from .schedulers import Scheduler
 from .strays import in_free_place
-from .using import opened
+from .using import opened_under
 from .verdict import ABSENT, merged
 
 NEXT_CHILD = ABSENT | {errno.EEXIST, errno.ENOSPC, errno.EDQUOT, errno.EROFS}
@@ -53,8 +54,8 @@ class NewFile:
         """Make the file on a child."""
         raise NotImplementedError
 
-    def when_made(self, gfid: Gfid, child: Translator, since: int) -> None:
-        """Called once the file is complete. `since`: the number of the newest lease when the work began."""
+    def when_made(self, gfid: Gfid, child: Translator, lease: Lease | None) -> None:
+        """Called once the file is complete. `lease`: that of the child, if it was held when the work began."""
 
     async def when_taken(self, error: OSError, since: int) -> Made:
         """Answer the caller if the name is not free."""
@@ -98,8 +99,7 @@ class NewFile:
             await write_label(members, gfid, holder, made.iatt)
         await (journal.remove(gfid) if gfid in journal.under_way else withdraw(members, gfid))
         self.scheduler.placed(holder)
-        members.remember_place(gfid, holder, since)
-        self.when_made(gfid, holder, since)
+        self.when_made(gfid, holder, members.remember_place(gfid, holder, since))
         return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
 
     async def _leased_first(self, children: Sequence[Translator]) -> Sequence[Translator]:
@@ -179,9 +179,9 @@ class Create(NewFile):
     def put(self, child: Translator) -> Awaitable[Made]:
         return child.create(self.call, self.loc, self.flags | os.O_CREAT | os.O_EXCL, self.mode, self.umask, self.fd)
 
-    def when_made(self, gfid: Gfid, child: Translator, since: int) -> None:
+    def when_made(self, gfid: Gfid, child: Translator, lease: Lease | None) -> None:
         self.fd.gfid = gfid
-        opened(self.members, self.fd, self.flags | os.O_CREAT, child, since)
+        opened_under(self.members, self.fd, self.flags | os.O_CREAT, lease or Lease(child, held=False))
 
     async def when_taken(self, error: OSError, since: int) -> Made:
         if self.flags & os.O_EXCL:
@@ -200,7 +200,7 @@ class Create(NewFile):
             fd.gfid = found.gfid
             await holder.open(call, Loc(found.gfid), self.flags & ~os.O_CREAT, fd)
             held = (await holder.fstat(members.own_call(), fd)).iatt
-        self.when_made(held.gfid, holder, since)
+        self.when_made(held.gfid, holder, members.leases.known_since(holder, since))
         return Made(merged(found.entry.iatt, held), parent, parent, xdata)
 
 

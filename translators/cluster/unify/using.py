@@ -58,8 +58,12 @@ class Opened:
 
 def opened(members: Members, fd: Fd, flags: int, place: Translator, since: int) -> None:
     """Remember where an fd is open. `since`: the number of the newest lease when the search for the file began."""
+    opened_under(members, fd, flags, members.leases.known_since(place, since) or Lease(place, held=False))
+
+
+def opened_under(members: Members, fd: Fd, flags: int, lease: Lease) -> None:
     members.open_files.setdefault(fd.gfid, set()).add(fd)
-    fd.slots[members.unify] = Opened(members.leases.known_since(place, since) or Lease(place, held=False), flags)
+    fd.slots[members.unify] = Opened(lease, flags)
 
 
 def closed(members: Members, fd: Fd) -> None:

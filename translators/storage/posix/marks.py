@@ -66,10 +66,10 @@ class Marks:
 
     def set_first(self, gfid: Gfid, at: Where, values: Mapping[str, bytes]) -> None:
         """As `set`, for a new object: it has no counters yet."""
-        if any(map(index_of, values)):
-            self.count(gfid, at, {}, values)
-        else:
-            self._set_others(gfid, at, values)
+        for key in values:
+            if index_of(key):
+                return self.count(gfid, at, {}, values)
+        return self._set_others(gfid, at, values)
 
     def count(
         self, gfid: Gfid, at: Where, before: Mapping[str, bytes], values: Mapping[str, bytes], flags: int = 0
