@@ -95,6 +95,10 @@ class Written:
     xdata: Xdata | None = None
 
 
+DIRECTORY, FILE = 4, 8
+"""The `kind` of an `Entry`."""
+
+
 @define
 class Entry:
     """One name of a listing. To go on behind this entry, pass its `offset` to the next readdir.

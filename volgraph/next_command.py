@@ -45,6 +45,7 @@ SERVER = re.compile(r"start the server on ([^\s)]+)")
 
 def spelled_out(advice: str, spec: SpecWords) -> str:
     """The same advice, with each command as a person types it."""
+    advice = HANGS.sub(r"\g<0>: `volgraph serve SPEC` on that machine names the process, and what helps", advice)
     return IN_SHORT.sub(lambda found: spec.command(*found[0].split()), advice)
 
 

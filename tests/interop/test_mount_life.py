@@ -58,6 +58,18 @@ def test_it_goes_on_in_the_background_until_it_is_unmounted(folder: Path) -> Non
     assert volgraph("heal", "--info", spec).stdout.startswith("0 healed, 0 pending")
 
 
+def test_unmount_says_at_once_that_it_waits_for_a_stopped_program(folder: Path) -> None:
+    with mounted(folder) as mount:
+        mount.process.send_signal(signal.SIGSTOP)
+        with subprocess.Popen([*VOLGRAPH, "unmount", mount.path], stderr=subprocess.PIPE, text=True) as command:
+            try:
+                said = command.stderr.readline()
+            finally:
+                mount.process.send_signal(signal.SIGCONT)
+            assert said.endswith(f"It was stopped, and `kill -CONT {mount.process.pid}` lets it go on\n")
+            assert command.wait(PATIENCE) == 0
+
+
 DIES_AT_ONCE = """
 import sys
 import anyio

@@ -128,9 +128,8 @@ def test_status_says_what_a_mirror_waits_for_at_first_use(run: Run, tmp_path: Pa
     why = "no copy here is known yet, and a new mirror needs every child: no word yet from far"
     assert top == f"mirror (cluster/afr) unknown: {why}"
     assert far == "└── far (protocol/client) unknown: no answer yet"
-    assert error == (
-        f"volgraph: mirror is not up: far: no answer in 0.3 s (the server on 127.0.0.1 hangs); mirror: {why}\n"
-    )
+    hangs = "the server on 127.0.0.1 hangs: `volgraph serve SPEC` on that machine names the process, and what helps"
+    assert error == f"volgraph: mirror is not up: far: no answer in 0.3 s ({hangs}); mirror: {why}\n"
 
 
 def test_status_names_each_server_that_is_down_though_all_are_on_one_host(run: Run, tmp_path: Path) -> None:

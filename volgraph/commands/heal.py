@@ -30,6 +30,7 @@ from ..healing import (
     with_paths,
     without_self_heal,
 )
+from ..healing.decisions import ONLY_FORMER_DISK
 from ..health import missing_children, progress_of
 from ..next_command import commands_in
 from ..opening import entered, not_connected, started, warn_of_missing_copies
@@ -138,7 +139,8 @@ def _add_decisions(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--anyway",
         action="store_true",
-        help="with --forget or --accept: also if the other copies are empty, old or not complete; they are used so",
+        help="with --forget or --accept: go on with the other copies as they are, also if they are empty, old or not"
+        " complete",
     )
     parser.add_argument(
         "--adopt",
@@ -251,7 +253,7 @@ async def _accepted(
         except OSError as error:
             if error.errno == errno.ENOTCONN and "--forget" in str(error) and (known := await latest(graph)):
                 error.filename = f"{error.filename}; {known}"
-            if error.errno == errno.ENODATA and "former disk" in str(error):
+            if error.errno == errno.ENODATA and ONLY_FORMER_DISK in str(error):
                 anyway = words.command("heal", "--accept", args.accept, "--anyway")
                 error.add_note(f"Bring that disk back. Only if it is lost for good: {anyway}")
             if error.errno in (errno.ENOSPC, errno.EDQUOT):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import errno
 import os
+import sys
 import time
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
@@ -16,6 +17,8 @@ if TYPE_CHECKING:
 
 SETTLING_SECONDS = 60.0
 """How long to wait for the program that has served the mount. It waits itself for what is under way."""
+SILENT_SECONDS = 2.0
+"""After this time a person is told what the command waits for."""
 USERS_SHOWN = 5
 
 
@@ -58,13 +61,26 @@ def unmount(args: argparse.Namespace) -> int:
 
 def _wait_for_end(point: MountPoint, servers: set[bytes], directory: str) -> None:
     """So that the next program that opens the volume finds its disks free, and no change half made."""
+    from ..attaching.owners_process import is_stopped
     from ..mounting.signs_of_life import servers as still_serving
+
+    if _have_ended(point, servers, SILENT_SECONDS):
+        return
+    pids = still_serving(point)
+    listed = " ".join(map(str, pids))
+    why = f"It was stopped, and `kill -CONT {listed}` lets it go on" if any(map(is_stopped, pids)) else "It is at work"
+    print(f"volgraph: unmounted; waiting until its program (pid {listed}) has ended. {why}", file=sys.stderr)
+    if not _have_ended(point, servers, SETTLING_SECONDS):
+        hint = f"unmounted, but its program (pid {listed}) has not ended. If it was stopped: kill -CONT {listed}"
+        raise OSError(errno.ETIMEDOUT, hint, directory)
+
+
+def _have_ended(point: MountPoint, servers: set[bytes], within: float) -> bool:
     from ..mounting.signs_of_life import signs_of_life
 
-    until = time.monotonic() + SETTLING_SECONDS
+    until = time.monotonic() + within
     while servers & signs_of_life(point):
         if time.monotonic() > until:
-            pids = " ".join(map(str, still_serving(point)))
-            hint = f"unmounted, but its program (pid {pids}) has not ended. If it was stopped: kill -CONT {pids}"
-            raise OSError(errno.ETIMEDOUT, hint, directory)
+            return False
         time.sleep(0.02)
+    return True

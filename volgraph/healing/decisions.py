@@ -19,6 +19,11 @@ if TYPE_CHECKING:
     from volgraph.translators.cluster.unify import Unify
 
 
+ONLY_FORMER_DISK = "would be used without changes that only the former disk of"
+"""By these words a command knows the refusal of `accept`. The type of an error is lost on its way from the program that
+has the disks."""
+
+
 def decisions(graph: Graph, rule: str | None, discard: bool = False) -> dict[str, Policy]:
     """The rule of a person, by the name of each afr that it concerns. EINVAL, with what to write instead."""
     from volgraph.translators.cluster.afr import Afr
@@ -75,7 +80,7 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
         raise unknown("child", name, {*of_mirrors, *of_unifies}, cluster)
     for afr in () if anyway else above:
         if older := await afr.older_than(name):
-            why = f"{' and '.join(older)} would be used without changes that only the former disk of {name} has"
+            why = f"{' and '.join(older)} {ONLY_FORMER_DISK} {name} has"
             raise OSError(errno.ENODATA, f"{name} is not accepted, as {why}")
     for copy in [child for cluster in (*above, *unifies) for child in cluster.children if child.name == name]:
         for leaf in children_first(copy):

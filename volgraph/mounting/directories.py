@@ -6,6 +6,7 @@ import os
 
 from volgraph.graph import Entry, Fd, Iatt
 from volgraph.graph.lazy_attrs import define
+from volgraph.graph.replies import DIRECTORY
 from volgraph.translators.storage.acl import ACCESS
 
 from . import kernel
@@ -13,8 +14,6 @@ from .callers import Caller
 from .nodes import Node, OpenFile
 from .session import Session
 
-DIRECTORY = 4
-"""The type of a directory in a listing."""
 EMPTY_OFFSET = 1
 """The offset behind `.` and `..` in an empty directory."""
 UNKNOWN = 0xFFFFFFFF

@@ -106,6 +106,12 @@ class ReplicaSet(AfrSettings):
         return [node for node in children_first(self) if node.remote or isinstance(node, Chaining)]
 
     @property
+    def has_only_our_bricks(self) -> bool:
+        """All bricks are in this process, or behind servers of volgraph that are up."""
+        servers = self.servers
+        return not servers or all(getattr(node, "chains", False) for node in servers)
+
+    @property
     def healing_domain(self) -> str:
         """The lock domain in which healers exclude each other. Changes lock in the domain with this afr's name."""
         return f"{self.name}:self-heal"

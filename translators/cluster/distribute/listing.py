@@ -11,15 +11,13 @@ import errno
 from collections.abc import Collection, Sequence
 
 from volgraph.graph import Call, Entries, Entry, Fd, Gfid, Loc, ReplyFuture, Translator, fail
+from volgraph.graph.replies import DIRECTORY, FILE
 
 from .children import Children, asking, without_own
 from .directories import layout_of
 from .finding import find
 from .layouts import Layout, child_for
 from .link_files import linkto_of, looks_copied, looks_like_a_link, without_copied_mode
-
-DIRECTORY, FILE = 4, 8
-"""Kinds of entries, as in a dirent."""
 
 ENTRY_BYTES = 24
 """What an entry takes of the size that the caller allows, besides its name."""

@@ -36,6 +36,7 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.whole_listing import NO_FILES, entries_of
 
 from .hidden import HIDDEN
@@ -52,8 +53,6 @@ SAME_DISK = "it has the same disk as "
 OLDER_DISK = "its disk was restored or replaced by an old copy: it has old files"
 SAME_MIRROR = "it is a copy of the same mirror as "
 ONE_COPY = "it may have old files: it is only one disk of the mirror "
-DIRECTORY = 4
-"""What a listing calls a directory (DT_DIR)."""
 
 
 @frozen

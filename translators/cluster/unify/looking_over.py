@@ -18,6 +18,7 @@ import attrs
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Gfid, Iatt, Loc, State, Translator, fail
 from volgraph.graph.lazy_attrs import define, frozen
 from volgraph.graph.missed import CLOCKS_DIFFER_NS
+from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.whole_listing import entries_of
 
 from ..file_names import is_kept_version
@@ -38,7 +39,7 @@ from .paying import is_at, mode_and_owner, pay
 from .relocating import only_mover
 from .same_files import difference
 from .saved_anew import follow_saved_file, is_saved_anew
-from .strays import DIRECTORY, free_names, is_of_disk
+from .strays import free_names, is_of_disk
 from .transaction import read_settled
 
 WALKS_MAX = 4

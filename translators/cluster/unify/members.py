@@ -78,6 +78,7 @@ class Members:
         self.filled = Counter[Translator]()
         """By child, the bytes of files that were written and flushed since the free space was asked."""
         self.filled_in_all = 0
+        """The sum of `filled`: each new file asks for it, also with many children."""
         self.last_size = 0
         """Of the file that was written and flushed last. The next one may be as long."""
         self.change: ReplyFuture[None] = ReplyFuture()

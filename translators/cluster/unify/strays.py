@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Made, Outcome, Translator, fan_out
+from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.whole_listing import NO_FILES, entries_of
 
 from ..file_names import with_tag
@@ -17,9 +18,6 @@ from .labels import MOVED_KEY
 from .members import Members
 
 R = TypeVar("R")
-
-DIRECTORY = 4
-"""What a listing calls a directory (DT_DIR)."""
 
 
 def is_of_disk(loc: Loc) -> bool:

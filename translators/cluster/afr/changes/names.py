@@ -479,24 +479,18 @@ class NameChanges:
     # --- in an open transaction --------------------------------------------------------------------------------------
 
     @property
-    def _only_our_bricks(self) -> bool:
-        """All bricks are in this process, or behind servers of volgraph that are up."""
-        servers = self._afr.servers
-        return not servers or all(getattr(node, "chains", False) for node in servers)
-
-    @property
     def _sharing_is_on(self) -> bool:
         """By default names share transactions only on bricks of volgraph, where the mark of the directory is one that
         healers of GlusterFS do not know. A brick that goes down meanwhile keeps the mark. If they knew it, they would
         merge the copies because of it, and removed names would come back."""
         asked = self._afr.eager_entry_lock
-        return asked == "on" or (asked == "auto" and self._only_our_bricks)
+        return asked == "on" or (asked == "auto" and self._afr.has_only_our_bricks)
 
     async def _enter(self, call: Call, directory: Loc, names: SomeNames) -> OpenTransaction:
         """Join the open transaction of a directory, or begin one."""
 
         def begin() -> OpenTransaction:
-            own_mark = bool(self._afr.servers) and self._only_our_bricks
+            own_mark = bool(self._afr.servers) and self._afr.has_only_our_bricks
             return OpenTransaction(self._afr, Kind.ENTRY, [EntryLock(directory, None)], [directory], own_mark=own_mark)
 
         transactions = self._transactions
@@ -514,7 +508,7 @@ class NameChanges:
         held, because another client may do so the other way round.
         """
         transactions = self._transactions
-        if not (self._only_our_bricks and transactions.is_open(removed)):
+        if not (self._afr.has_only_our_bricks and transactions.is_open(removed)):
             return None
         outer = await self._enter(call, directory, names)
         inner = transactions.entered(removed, ALL_NAMES)

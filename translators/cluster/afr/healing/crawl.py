@@ -502,8 +502,9 @@ class Crawler:
     async def _marked_by_glusterfs(self) -> set[Gfid] | None:
         """The index once more, if a healer of GlusterFS may be at work. It fills a directory with empty files, marks
         them, and may leave them for its next round, minutes later. Our heal then finds the directory done."""
-        is_ours = all(getattr(server, "chains", False) for server in self.afr.servers)
-        return None if is_ours or len(self.afr.copies.up) < len(self.afr.children) else await self.marked([MISSED])
+        if self.afr.has_only_our_bricks or len(self.afr.copies.up) < len(self.afr.children):
+            return None
+        return await self.marked([MISSED])
 
     async def _homes_of_hidden(self, run: WholeRun) -> set[Gfid]:
         """The directories in which other copies have what is still hidden on one copy, and all directories above. No

@@ -21,6 +21,7 @@ from volgraph.graph import Entry, Gfid, Iatt, Loc, ObjectsChanged
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.missed import Stood
+from volgraph.graph.replies import FILE
 
 from ..changelog import Kind
 from ..on_record import missed_by_copies, owe_contents
@@ -29,9 +30,6 @@ from ..reads.listing import COPYING, GLUSTERFS_OWN, attributes_of, entries_of
 from .healing import Healing
 from .judging_names import Judge
 from .keeping import give_own_gfid
-
-FILE = 8
-"""The `kind` of its entry."""
 
 
 @define(eq=False)

@@ -16,6 +16,7 @@ import attrs
 
 from volgraph.graph import Call, Entries, Entry, Fd, Gfid, Loc, ReplyFuture, Translator
 from volgraph.graph.lazy_attrs import define
+from volgraph.graph.replies import DIRECTORY
 
 from ..changelog import Kind
 from ..on_record import OnRecord, missed_by_copies
@@ -27,8 +28,6 @@ from .missing_names import owe_names
 
 log = logging.getLogger("volgraph.afr")
 
-DIRECTORY = 4
-"""The `kind` of its entry."""
 ENTRY_BYTES = 24
 """What an entry takes of the size that the caller allows, besides its name."""
 

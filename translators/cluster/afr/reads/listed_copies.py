@@ -7,13 +7,14 @@ import errno
 from collections.abc import Sequence
 
 from volgraph.graph import NULL_GFID, Answers, Call, Entry, Fd, Gfid, Iatt, Loc, LookedUp, Outcome, Translator, wind
+from volgraph.graph.replies import DIRECTORY
 
 from ..changelog import Record
 from ..replica_set import ReplicaSet
 from ..verdict import Copy
 from .glancing import alike
 from .inspecting import inspection_of
-from .joined_listing import DIRECTORY, JoinedListing
+from .joined_listing import JoinedListing
 
 
 async def compare_listed(
