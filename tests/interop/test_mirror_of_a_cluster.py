@@ -132,3 +132,22 @@ def test_a_local_disk_that_has_missed_names_does_not_complete_a_listing(mirror: 
     mirror.volume.kill_brick(1)
     with volgraph.open_sync(mirror.spec) as vol, pytest.raises(OSError, match="may have more of its files"):
         vol.listdir("/")
+
+
+@pytest.mark.parametrize("edit", [b"/F1", b"a longer text"])
+def test_the_edit_of_another_client_is_kept_if_the_mirror_writes_the_file_without_the_cluster(
+    mirror: Mirror, edit: bytes
+) -> None:
+    with volgraph.open_sync(mirror.spec) as vol:
+        vol.utime("/f1", (10**9, 10**9))
+    with volgraph.open_sync(mirror.volume.url) as vol:
+        vol.write_bytes("/f1", edit)
+    for brick in (0, 1):
+        mirror.volume.kill_brick(brick)
+    with volgraph.open_sync(mirror.spec) as vol:
+        vol.write_bytes("/f1", b"by the mirror")
+    mirror.volume.start()
+
+    main(["heal", mirror.spec])
+    assert {edit, b"by the mirror"} <= mirror.contents()
+    assert {edit, b"by the mirror"} <= {file.read_bytes() for file in mirror.local.glob("f1*")}

@@ -213,15 +213,22 @@ async def test_what_a_killed_heal_has_left_is_no_edit_by_a_person(fop: str, befo
         assert contents(bench, 1) == {b"written after the heal was killed"}
 
 
+@pytest.mark.parametrize("then", ["nothing", "a later time", "a write to the source"])
 @pytest.mark.usefixtures("cut_short")
-async def test_a_persons_edit_of_a_file_that_a_killed_heal_has_made_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_persons_edit_of_a_file_that_a_killed_heal_has_made_is_kept(
+    then: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Switch, "makes_whole", True)
     async with mirror() as bench:
         await behind(bench, b"")
         gfid, disk = (await bench.find("f0")).gfid, bench.bricks[1]
         await kill_heal_at(bench, "fsync")
         written = await disk.writev(Call(), Fd(gfid), WEEK, 0)
-        await disk.setattr(Call(), Loc(gfid), NewAttributes(mtime_ns=written.post.mtime_ns + 60 * 10**9))
+        if then == "a later time":
+            await disk.setattr(Call(), Loc(gfid), NewAttributes(mtime_ns=written.post.mtime_ns + 1))
+        if then == "a write to the source":
+            with bench.without(1):
+                await bench.write("f0", NEW)
         await healed(bench)
 
         assert len(await bench.names()) == len(NAMES) + 1

@@ -39,7 +39,7 @@ from volgraph.graph import (
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.keys import GATHERED_SYNC_KEY
 from volgraph.graph.lazy_attrs import define
-from volgraph.graph.missed import CLOCKS_DIFFER_NS, MISSED_KEY, Missed, Stood, copy_tag, ours, pack
+from volgraph.graph.missed import MISSED_KEY, Missed, Stood, copy_tag, ours, pack
 from volgraph.graph.stamps import stamped
 from volgraph.translators.cluster.synced_root import NEVER_SYNCED
 
@@ -251,9 +251,11 @@ class Healing:
         return await self.run.whereabouts.find(self.child(child), self.call, self.gfid)
 
     def was_written_since_made(self, child: int, source: int) -> bool:
-        """Has a person written a copy that a killed heal has made whole? The heal gave it the time of its source, so a
-        later time counts as an edit. If a caller has set the source's time back since, a version is kept needlessly."""
-        return self.copies[child].iatt.mtime_ns > self.copies[source].iatt.mtime_ns + CLOCKS_DIFFER_NS
+        """Has a person written a copy that a killed heal has made whole? The heal gave it the time of its source, and
+        then its name. So an edit shows by a later time than the source's. If the source was written since, too, it
+        shows by an mtime that is the ctime. Where either misleads, a version is kept needlessly."""
+        copy = self.copies[child].iatt
+        return copy.mtime_ns > self.copies[source].iatt.mtime_ns or copy.mtime_ns == copy.ctime_ns
 
     def chosen(self, versions: Mapping[int, Iatt], groups: Sequence[frozenset[int]]) -> frozenset[int]:
         """The copies that the policy chooses. Undecided: there is no policy, or it cannot tell.
