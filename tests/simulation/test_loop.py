@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import anyio
@@ -150,6 +151,21 @@ def test_a_thread_is_refused() -> None:
 
     with pytest.raises(RuntimeError, match="no threads"):
         run(main, 1)
+
+
+@both_backends
+def test_a_thread_of_anyio_is_refused_in_the_simulation_only(backend: str) -> None:
+    async def in_a_thread() -> int:
+        return await anyio.to_thread.run_sync(int, "7")
+
+    async def beside() -> int:
+        with ThreadPoolExecutor() as other:
+            return other.submit(anyio.run, in_a_thread, backend=backend).result()
+
+    with pytest.raises(RuntimeError, match="no threads in a simulation"):
+        run(in_a_thread, 1, backend)
+    assert run(beside, 1, backend).value == 7
+    assert anyio.run(in_a_thread, backend=backend) == 7
 
 
 def test_an_unknown_backend_is_refused() -> None:

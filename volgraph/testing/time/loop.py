@@ -23,6 +23,7 @@ from weakref import WeakKeyDictionary
 
 import attrs
 
+from .no_threads import NO_THREADS, no_threads
 from .transcript import STEPS_MAX, SimDeadlock, SimLivelock, Transcript, recording, where
 
 R = TypeVar("R")
@@ -59,7 +60,7 @@ def run(
     if backend not in BACKENDS:
         raise ValueError(f"backend {backend!r} is not one of {', '.join(BACKENDS)}")
     transcript = Transcript(steps_max, steps_in_all_max)
-    with recording(transcript):
+    with recording(transcript), no_threads(backend):
         try:
             if backend == "trio":
                 from .trio_loop import run_on_trio
@@ -136,7 +137,7 @@ class SimLoop(asyncio.SelectorEventLoop):
         return task
 
     def run_in_executor(self, *_: Any) -> NoReturn:  # type: ignore[override]
-        raise RuntimeError("no threads in a simulation: call the function itself, as time stands still meanwhile")
+        raise RuntimeError(NO_THREADS)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """End the run with an error that asyncio would only log: one of a callback, or one that no task fetched.

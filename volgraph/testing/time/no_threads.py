@@ -1,0 +1,39 @@
+"""A simulation refuses threads. Virtual time does not wait for one: its answer would come in time only by chance.
+
+Uses a private name of anyio and one of trio, see `_STARTERS`. A test fails if a release lacks one of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pkgutil import resolve_name
+from threading import get_ident
+from typing import Any
+
+NO_THREADS = "no threads in a simulation: call the function itself, as time stands still meanwhile"
+
+_STARTERS = {
+    "asyncio": ("anyio._backends._asyncio:AsyncIOBackend", "run_sync_in_worker_thread"),
+    "trio": ("trio._threads:", "start_thread_soon"),
+}
+"""By backend, the function through which `anyio.to_thread` gets its thread. It never asks the loop for one."""
+
+
+@contextmanager
+def no_threads(backend: str) -> Iterator[None]:
+    """RuntimeError for each call that this thread hands to a worker. Loops in other threads go on as before."""
+    home, name = _STARTERS[backend]
+    owner = resolve_name(home)
+    declared, start, simulating = vars(owner)[name], getattr(owner, name), get_ident()
+
+    def refuse(*args: Any, **kwargs: Any) -> Any:
+        if get_ident() == simulating:
+            raise RuntimeError(NO_THREADS)
+        return start(*args, **kwargs)
+
+    setattr(owner, name, refuse)
+    try:
+        yield
+    finally:
+        setattr(owner, name, declared)
