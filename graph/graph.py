@@ -18,8 +18,9 @@ from .futures import ReplyFuture
 from .lazy_attrs import define
 from .missing_replies import watched
 from .seams import Seams
+from .shortcuts import PASSING_BY
 from .tasks import Tasks
-from .translator import PASSING_BY, ParentDown, ParentUp, State, Translator
+from .translator import ParentDown, ParentUp, State, Translator
 
 if TYPE_CHECKING:
     from volgraph.volspec import Spec

@@ -19,17 +19,13 @@ from .misspelt_fops import warn_of_misspelt_fops
 from .origins import remember_source
 from .replies import LookedUp
 from .seams import Seams
+from .shortcuts import withdraw_shortcuts
 from .tasks import Tasks
 from .types import NULL_GFID, Call, Fd, Gfid, Iatt, Loc, Stat
 from .ways import Way, look_along
 
 NO_OBJECT = Iatt(NULL_GFID, Stat())
 """The answer of `Translator.glance` for a name that is free."""
-PASSING_BY = frozenset(("glance", "lookup_along"))
-"""The methods that tell what a lookup would find, without a lookup of each name."""
-FOPS_ON_FILES = frozenset(("create", "open", "readv", "writev", "fsetattr", "flush"))
-"""The fops that are saved, or come without an open before, where `whole_files` is true."""
-FOPS_THAT_OPEN = frozenset(("create", "open", "opendir", "relay"))
 IN_SPEC = "in the spec"
 """How a `way_back` says where a person corrects something. The commands put the name of the spec in its place."""
 ELSEWHERE = f"if it is elsewhere now, correct its directory {IN_SPEC}"
@@ -146,6 +142,9 @@ class Translator(Fops):
 
     def __new__(cls, /, *args: Any, **kwargs: Any) -> Self:
         """Keep the arguments. Programs share a volume only if they have made its nodes alike."""
+        if "_hands_all_on" not in vars(cls):  # only now: a decorator may add fops after the class is made
+            cls._hands_all_on = all(getattr(cls, name) is getattr(Translator, name) for name in ("relay", *FOPS))
+            withdraw_shortcuts(cls, Translator)
         node = super().__new__(cls)
         object.__setattr__(node, "_made_with", (args, kwargs))
         return node
@@ -155,16 +154,6 @@ class Translator(Fops):
         remember_source(cls)
         if isinstance(named := vars(cls).get("type_name"), str):
             cls.declared_type = named
-        # A class with a `lookup` of its own wants to see each lookup. It inherits nothing that passes it by. The same
-        # holds for the fops on open files.
-        if "lookup" in vars(cls):
-            for name in PASSING_BY - vars(cls).keys():
-                setattr(cls, name, getattr(Translator, name))
-        if FOPS_THAT_OPEN & vars(cls).keys() and "gives_back_fds" not in vars(cls):
-            cls.gives_back_fds = False
-        cls._hands_all_on = all(getattr(cls, name) is getattr(Translator, name) for name in ("relay", *FOPS))
-        if FOPS_ON_FILES & vars(cls).keys() and "whole_files" not in vars(cls):
-            cls.whole_files = Translator.whole_files  # type: ignore[method-assign]
 
     def __attrs_post_init__(self) -> None:
         """Called at the end of `__init__`. A subclass may prepare its own state here, decorated or not: attrs calls

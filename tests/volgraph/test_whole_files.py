@@ -113,6 +113,68 @@ async def test_a_translator_that_changes_writes_gets_every_write() -> None:
         assert file == b"\1\1"
 
 
+class Swapping:
+    """The fops of a cipher, for any class."""
+
+    async def writev(self, call, fd, data, *rest):
+        return await super().writev(call, fd, bytes(data).swapcase(), *rest)
+
+    async def readv(self, call, fd, *rest):
+        reply = await super().readv(call, fd, *rest)
+        return reply.with_data(bytes(reply.data).swapcase())
+
+
+def stored(disk: Memory, path: str) -> bytes:
+    return bytes(dict(disk.store.walk())[path].contents.read(0, 100))
+
+
+@pytest.mark.parametrize("base", [Memory, Afr, Unify, "a decorator"])
+async def test_a_cipher_sees_small_files_wherever_its_fops_come_from(base: Any) -> None:
+    disk = Memory("disk")
+    if base == "a decorator":
+
+        class Late(Translator):
+            pass
+
+        Late.writev = lambda self, call, fd, data, *rest: self.child.writev(call, fd, bytes(data).swapcase(), *rest)
+        top = Late("top", [disk])
+    elif base is Memory:
+        top = disk = type("Mixed", (Swapping, Memory), {})("disk")
+    else:
+        more = {"namespace": Memory("names")} if base is Unify else {}
+        top = type("Mixed", (Swapping, base), {})("top", [disk], **more)
+    async with volgraph.open(top) as vol:
+        await vol.write_bytes("/f", b"secret")
+        assert stored(disk, "/f") == b"SECRET"
+
+
+@pytest.mark.parametrize("fop", ["setattr", "setxattr", "fsetxattr"])
+def test_a_brick_that_wants_to_see_attributes_takes_no_whole_files(fop: str) -> None:
+    assert Memory("plain").whole_files
+    assert not type("Own", (Memory,), {fop: lambda *args: None})("own").whole_files
+
+
+def test_a_brick_with_a_fop_of_its_own_may_begin_time_limits() -> None:
+    assert Memory("plain").waits_in_any_task
+    assert not type("Own", (Swapping, Memory), {})("own").waits_in_any_task
+
+
+@pytest.mark.parametrize("ciphers", ["ab", "a", "b"])
+async def test_a_heal_reads_and_writes_small_files_through_ciphers_below_the_mirror(ciphers: str) -> None:
+    disks = {name: Memory(name) for name in "ab"}
+    cipher = type("Cipher", (Swapping, Translator), {})
+    copies = [cipher(f"on-{name}", [disk]) if name in ciphers else disk for name, disk in disks.items()]
+    async with volgraph.open(Afr("mirror", copies, self_heal_daemon=False)) as vol:
+        await vol.write_bytes("/old", b"first")
+        disks["b"].crash()
+        await vol.write_bytes("/old", b"second")
+        await vol.write_bytes("/new", b"third")
+        disks["b"].restart()
+        assert (await vol.heal()).clean
+        wanted = b"SECOND THIRD" if "b" in ciphers else b"second third"
+        assert [stored(disks["b"], path) for path in ("/old", "/new")] == wanted.split()
+
+
 async def test_a_full_copy_misses_the_file_and_gets_it_by_a_heal() -> None:
     disks = [Memory("a"), Memory("b", size_limit=2 * 4096)]
 

@@ -59,8 +59,6 @@ class Forgotten:
 class Leaf(Translator):
     """A translator without children that answers every fop itself, locks included."""
 
-    waits_in_any_task = True
-
     locks: LockTable = attrs.field(init=False, repr=False)
     notices: bool = attrs.field(init=False, default=True, repr=False)
     """Is the holder of a lock told that another client wants it?"""

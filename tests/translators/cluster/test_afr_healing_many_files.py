@@ -69,7 +69,7 @@ def costs(bench: Bench, moment: list[int]) -> Counter[str]:
     ("before", "whole", "a_file"),
     [
         (OLD, True, "lookup 6 inodelk 8 getxattr 1 xattrop 4 ftruncate 1 writev 1 setattr 1 fsync 3"),
-        (b"", False, "lookup 3 inodelk 8 mknod 1 xattrop 3 writev 1 setattr 1 fsync 2"),
+        (b"", False, "lookup 3 readv 1 inodelk 8 mknod 1 xattrop 3 writev 1 setattr 1 fsync 2"),
         (b"", True, "lookup 1 inodelk 4 mknod 1 xattrop 2 fsync 2"),
     ],
     ids=["overwritten", "missing", "missing, and made whole"],

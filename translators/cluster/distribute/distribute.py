@@ -54,7 +54,7 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.missed import MISSED_KEY
-from volgraph.graph.translator import PASSING_BY
+from volgraph.graph.shortcuts import PASSING_BY
 from volgraph.graph.ways import Way
 from volgraph.translators.storage.heal_index import ENTRY_CHANGES_KEY
 

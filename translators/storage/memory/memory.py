@@ -27,6 +27,8 @@ class Memory(MemoryNode):
     see `Keep`.
     """
 
+    waits_in_any_task = True
+
     @property
     def whole_files(self) -> bool:
         return True

@@ -152,6 +152,8 @@ class Posix(PosixLife):
             fops = self.times.keeping(fops)
         return WorkerFops(self, self.objects, self.locking).sending(fops) if on_worker else fops
 
+    waits_in_any_task = True
+
     @property
     def whole_files(self) -> bool:
         return (self._opened is None or self._opened.links) and self.times.never_existed

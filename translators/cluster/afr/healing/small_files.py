@@ -184,19 +184,40 @@ class Batch:
         asking = self.call.with_xdata(asked)
         asking_for_bytes = self.call.with_xdata({CONTENT_KEY: BYTES_MAX, **asked})
 
+        tell_bytes = [node.whole_files for node in self.afr.children]
+
         def ask(file: SmallFile, to: Answers[Any]) -> None:
             empty = self.run.made.get(file.healing.gfid, ())
             for child, node in enumerate(self.afr.children):
-                to.wind([node], Translator.lookup, asking if child in empty else asking_for_bytes, file.healing.loc)
+                call = asking_for_bytes if tell_bytes[child] and child not in empty else asking
+                to.wind([node], Translator.lookup, call, file.healing.loc)
 
-        simple = list[SmallFile]()
-        for file in await self._each(files, ask):
+        files = await self._each(files, ask)
+        for file in files:
             file.healing.know(dict(enumerate(file.answers)))
+        for child in (child for child, tells in enumerate(tell_bytes) if not tells):
+            files = await self._read_on(child, files)
+        simple = list[SmallFile]()
+        for file in files:
             need = need_of(file.healing)
             if need is not None:
                 file.need = need
                 simple.append(file)
         return simple
+
+    async def _read_on(self, child: int, files: Sequence[SmallFile]) -> list[SmallFile]:
+        """Get the bytes by `readv`. A lookup would tell them as they are stored, past a cipher below this child."""
+
+        def ask(file: SmallFile, to: Answers[Any]) -> None:
+            iatt = file.healing.found[child].iatt
+            if iatt.is_file and 0 < iatt.size <= BYTES_MAX:
+                to.wind(self._nodes([child]), Translator.readv, self.call, Fd(iatt.gfid), iatt.size, 0)
+
+        files = await self._each(files, ask)
+        for file in files:
+            for answer in file.answers:
+                file.healing.xattrs[child][CONTENT_KEY] = bytes(answer.reply.data)
+        return files
 
     async def _marked_as_incomplete(self, files: Sequence[SmallFile]) -> list[SmallFile]:
         """Step 2. No client has to wait for this sync."""
