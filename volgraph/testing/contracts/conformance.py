@@ -20,6 +20,7 @@ from .attributes import attributes
 from .contents import contents
 from .contract import Contract
 from .directories import directories
+from .failures import failures
 from .locks import locks
 from .names import names
 from .permissions import permissions
@@ -27,7 +28,7 @@ from .sizes import sizes
 from .together import together
 from .xattrs import xattrs
 
-CHAPTERS = (names, directories, contents, sizes, attributes, xattrs, permissions, locks, together)
+CHAPTERS = (names, directories, contents, sizes, attributes, xattrs, permissions, locks, together, failures)
 
 
 def contracts(*, brick: bool = True) -> list[Contract]:

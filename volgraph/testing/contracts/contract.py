@@ -22,13 +22,14 @@ Run = Callable[[FopBench], Awaitable[None]]
 class Contract:
     """`needs`: a translator without this capability may refuse. `optional`: any translator may refuse. `brick`: the
     rule holds for bricks and for translators over one brick, but not for clusters. `orders`: it has several callers at
-    once, and is to be tried in so many orders."""
+    once, and is to be tried in so many orders. `faults`: it lets the disks fail, by `bench.disks`."""
 
     run: Run
     needs: Capability | None = None
     optional: bool = False
     brick: bool = False
     orders: int = 1
+    faults: bool = False
 
     @property
     def name(self) -> str:
@@ -42,8 +43,10 @@ class Contract:
 
         `top` must stand over empty bricks. Like every Translator, it can be opened only once."""
         error: Exception | None = None
+        bench = FopBench(top)
+        if self.faults:
+            bench.disks.plant_below(top)
         async with Graph(top) as graph:
-            bench = FopBench(top)
             try:
                 holds(await graph.up(SECONDS_MAX), f"{top.name} does not come up: {top.down_reason}")
                 with anyio.fail_after(SECONDS_MAX):
@@ -66,15 +69,16 @@ class Contract:
 class Chapter:
     """The contracts on one subject, in order. Called, it is the decorator that puts a function among them."""
 
-    def __init__(self, orders: int = 1) -> None:
+    def __init__(self, orders: int = 1, faults: bool = False) -> None:
         self.orders = orders
+        self.faults = faults
         self.contracts: list[Contract] = []
 
     def __call__(
         self, *, needs: Capability | None = None, optional: bool = False, brick: bool = False
     ) -> Callable[[Run], Run]:
         def declare(run: Run) -> Run:
-            self.contracts.append(Contract(run, needs, optional, brick, self.orders))
+            self.contracts.append(Contract(run, needs, optional, brick, self.orders, self.faults))
             return run
 
         return declare

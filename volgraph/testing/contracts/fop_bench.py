@@ -12,6 +12,8 @@ from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Fd, Gfid, Iatt, Lo
 from volgraph.graph.fops import FOPS
 from volgraph.graph.in_full import read_in_full, write_in_full
 
+from .failing_disks import FailingDisks
+
 R = TypeVar("R")
 
 OWNER = b"conformance"
@@ -37,6 +39,7 @@ class FopBench:
 
     def __init__(self, top: Translator) -> None:
         self.top = top
+        self.disks = FailingDisks()
         self._random = random.Random(7)
         self._fds: list[Fd] = []
 

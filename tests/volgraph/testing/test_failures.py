@@ -1,0 +1,99 @@
+"""`check` finds a translator that hides a fault of its disks, and lets each one pass that bears the fault."""
+
+import errno
+from contextlib import suppress
+
+import anyio
+import attrs
+import pytest
+
+from volgraph.graph import Changed, Data, Entries, Translator, Written
+from volgraph.graph.in_full import write_in_full
+from volgraph.testing import check
+from volgraph.testing.conformance import contracts
+from volgraph.translators import Afr, Memory
+
+FAILURES = [contract for contract in contracts() if contract.faults]
+
+
+def swallowing(name, code, reply):
+    async def fop(self, *args):
+        try:
+            return await getattr(self.child, name)(*args)
+        except OSError as error:
+            if error.errno != code:
+                raise
+            return reply
+
+    return type("Swallows", (Translator,), {name: fop})
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.ENOTCONN], ids=errno.errorcode.get)
+@pytest.mark.parametrize(
+    ("fop", "reply", "told"),
+    [
+        ("fsync", Changed(), "an_fsync_that_every_disk_refuses_is_an_error: fsync succeeded"),
+        ("readv", Data(b"", None, True), "a_read_that_fails_is_not_the_end_of_the_file: contents"),
+        ("readdir", Entries([], True), "a_listing_that_fails_is_not_an_empty_directory: readdir found"),
+        ("readdirp", Entries([], True), "a_listing_that_fails_is_not_an_empty_directory: readdirp found"),
+    ],
+)
+def test_an_error_that_is_swallowed_is_found(fop, reply, told, code):
+    with pytest.raises(AssertionError, match=f"1 of 4 contracts are broken:\n  {told}.* with {errno.errorcode[code]}"):
+        check(lambda disk: swallowing(fop, code, reply)("mine", [disk]), only=FAILURES)
+
+
+class CountsAll(Translator):
+    async def writev(self, call, fd, data, *args):
+        return attrs.evolve(await self.child.writev(call, fd, data, *args), count=len(data))
+
+
+def test_a_short_write_that_is_told_as_complete_is_found_over_disks_of_the_factory_too():
+    with pytest.raises(AssertionError, match=r"1 of 4 .*\n  a_short_write_of_a_disk_is_completed_or_told"):
+        check(lambda disk: CountsAll("mine", [Afr("mirror", [disk, Memory("b")])]), only=FAILURES)
+
+
+class Completes(Translator):
+    async def writev(self, *args):
+        return await write_in_full(self.child, *args)
+
+
+class Buffers(Translator):
+    """Keep writes back until fsync, and answer reads from them."""
+
+    def __attrs_post_init__(self):
+        self.kept = {}
+
+    async def writev(self, call, fd, data, offset, flags=0):
+        self.kept[fd.gfid] = bytes(data)
+        return Written(len(data))
+
+    async def readv(self, call, fd, size, offset, flags=0):
+        return Data(self.kept[fd.gfid], None, True)
+
+    async def fsync(self, call, fd, datasync=0):
+        await write_in_full(self.child, call, fd, self.kept[fd.gfid], 0)
+        return await self.child.fsync(call, fd, datasync)
+
+
+class Insists(Translator):
+    """Try again for ever, without a pause."""
+
+    shielded = False
+
+    async def relay(self, fop, *args):
+        with anyio.CancelScope(shield=self.shielded):
+            while True:
+                with suppress(OSError):
+                    return await super().relay(fop, *args)
+
+
+class InsistsBehindAShield(Insists):
+    shielded = True
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+@pytest.mark.parametrize("cls", [Completes, Buffers, Insists, InsistsBehindAShield])
+def test_a_translator_that_bears_the_faults_passes(cls, backend, monkeypatch):
+    monkeypatch.setattr("volgraph.testing.contracts.failing_disks.PATIENCE_SECONDS", 0.01)
+    check(lambda disk: cls("mine", [disk]), only=FAILURES, backend=backend)
