@@ -5,12 +5,14 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, ClassVar
 
+import anyio
 import pytest
 
 from volgraph.graph import Capability, Data, ReplyFuture, Translator, Written, fail
 from volgraph.testing import like_a_directory, sweep
 from volgraph.testing.contracts.check import check
 from volgraph.testing.contracts.conformance import contracts
+from volgraph.translators import Memory
 
 
 class Upper(Translator):
@@ -186,8 +188,47 @@ def test_a_translator_that_does_not_come_up_or_never_answers_is_broken(monkeypat
     (statfs,) = (each for each in contracts() if "statfs" in each.name)
     with pytest.raises(AssertionError, match="does not come up"):
         check(lambda child: Silent("tested", [child]), only=[statfs])
-    with pytest.raises(AssertionError, match="TimeoutError"):
+    with pytest.raises(AssertionError, match=r"statfs gave no answer in 0\.05 seconds$"):
         check(lambda child: Stuck("tested", [child]), only=[statfs])
+
+
+class KeepsItsLock(Translator):
+    """Only the first write is answered."""
+
+    def __attrs_post_init__(self) -> None:
+        self.lock = anyio.Semaphore(1)
+
+    async def writev(self, *args: Any) -> Any:
+        await self.lock.acquire()
+        return await self.child.writev(*args)
+
+
+class NeverReads(Translator):
+    async def relay(self, fop: Any, *args: Any) -> Any:
+        if fop.__name__ == "readv":
+            await anyio.sleep_forever()
+        return await super().relay(fop, *args)
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+@pytest.mark.parametrize(
+    ("cls", "contract", "fop", "method", "lines_below"),
+    [
+        (KeepsItsLock, "every_kind_of_buffer_is_written", "writev", "writev", 1),
+        (KeepsItsLock, "appends_at_once_are_all_kept", "writev", "writev", 1),
+        (NeverReads, "what_is_written_is_read", "readv", "relay", 2),
+    ],
+)
+def test_a_deadlock_is_told_with_its_fop_and_its_line(cls, contract, fop, method, lines_below, backend, monkeypatch):
+    monkeypatch.setattr("volgraph.testing.contracts.contract.SECONDS_MAX", 0.2)
+    monkeypatch.setattr("volgraph.graph.tasks.DRAIN_SECONDS", 0.01)
+    (chosen,) = (each for each in contracts() if each.name == contract)
+    with pytest.raises(TimeoutError) as caught:
+        anyio.run(chosen.prove, cls("mine", [Memory("brick")]), backend=backend)
+
+    line = getattr(cls, method).__code__.co_firstlineno + lines_below
+    place = f"{cls.__name__}.{method} (test_check.py:{line})"
+    assert str(caught.value) == f"{fop} gave no answer in 0.2 seconds: it waits in {place}"
 
 
 def test_contracts_have_names_of_their_own_and_clusters_keep_fewer() -> None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import errno
 from collections.abc import Awaitable, Callable
 
-import anyio
 import attrs
 
 from volgraph.graph import Capability, Graph, Translator, all_capabilities
 
 from .fop_bench import FopBench, holds
+from .no_answer import within
 
 SECONDS_MAX = 30.0
 """One contract may take so long. A contract that never ends is broken."""
@@ -49,8 +49,7 @@ class Contract:
         async with Graph(top) as graph:
             try:
                 holds(await graph.up(SECONDS_MAX), f"{top.name} does not come up: {top.down_reason}")
-                with anyio.fail_after(SECONDS_MAX):
-                    await self.run(bench)
+                await within(SECONDS_MAX, self._run_on(bench), graph.tasks)
             except Exception as raised:  # kept aside: a graph wraps what its body raises
                 error = raised
             finally:
@@ -59,6 +58,10 @@ class Contract:
                 return
         if error is not None:
             raise error
+
+    async def _run_on(self, bench: FopBench) -> None:
+        """A coroutine, whatever awaitable `run` returns."""
+        await self.run(bench)
 
     def _may_refuse(self, graph: Graph) -> bool:
         if self.optional:
