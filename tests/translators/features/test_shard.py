@@ -402,6 +402,27 @@ async def test_an_open_file_without_a_name_keeps_its_blocks() -> None:
         assert not await stored(brick)
 
 
+@pytest.mark.parametrize("removed", [False, True])
+async def test_blocks_that_another_client_has_removed_are_no_holes(removed: bool) -> None:
+    brick = Memory("brick")
+    async with volgraph.open(shard(brick)) as volume:
+        await volume.write_bytes("/f", b"a" * 3 * BLOCK)
+        async with await volume.open("/f", "r") as file:
+            if removed:  # as a client of GlusterFS does it, whoever has the file open
+                await brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"f"))
+            for entry in await entries_of(brick, Call(), DIRECTORY):
+                if not entry.name.startswith(b"."):
+                    await brick.unlink(Call(), Loc(parent=DIRECTORY, name=entry.name))
+            if not removed:
+                assert await file.pread(3 * BLOCK, 0) == b"a" * BLOCK + bytes(2 * BLOCK)
+                return
+            assert await file.pread(BLOCK, 0) == b"a" * BLOCK
+            for call in (file.pread(BLOCK, BLOCK), volume.graph.top.seek(Call(), file._fd, 0, SEEK_HOLE)):
+                with pytest.raises(OSError, match="its blocks are gone") as caught:
+                    await call
+                assert caught.value.errno == errno.ESTALE
+
+
 def test_another_client_removes_what_a_dead_one_has_left() -> None:
     """On simulated time."""
 

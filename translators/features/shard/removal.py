@@ -1,12 +1,13 @@
 """The blocks of a file that has lost its last name.
 
 Before the name goes, a marker is put into `/.shard/.remove_me`: a file whose name is the gfid, and which bears the
-sizes. The blocks go when no program has the file open any more. If the client dies before, another one finds the
-marker, and removes the blocks.
+sizes. The blocks go when no program of this client has the file open any more. If the client dies before, another one
+finds the marker, and removes the blocks.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 from contextlib import suppress
 
@@ -72,6 +73,19 @@ class Removal:
             await self.blocks.remove(call, gfid, range(1, -(-length // block_size)))
         await child.unlink(by_itself(call, "unlink"), marker_of(gfid))
         return True
+
+    async def require_blocks(self, call: Call, gfid: Gfid) -> None:
+        """After a block of an open file was found missing. ESTALE if that may be no hole, as the file has lost its
+        name: a client that removes it cannot see who else has it open. The reader would get zeros."""
+        places = [Loc(gfid), *([marker_of(gfid)] if gfid in self.open_here else [])]
+        for place in places:
+            try:
+                await self.blocks.shard.child.lookup(by_itself(call), place)
+                return
+            except OSError as error:
+                if error.errno not in GONE:
+                    raise
+        raise OSError(errno.ESTALE, "another client has removed or replaced the file, and its blocks are gone")
 
     async def look_for_markers(self) -> None:
         """For as long as the volume is open."""

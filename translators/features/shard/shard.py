@@ -107,9 +107,11 @@ class Shard(Translator):
     the first block. A write or a truncate that fails may leave bytes behind the end. In the first block the next append
     waits 3 seconds for their writer, and then makes them a part of the file.
 
-    The blocks of a removed file go when no program has it open any more; if a client dies before, another one removes
-    them. To reserve space behind the end of a file (`fallocate` with the size kept) is EOPNOTSUPP where that needs
-    further blocks.
+    The blocks of a removed file go when the client that removed it has closed it; if that one dies before, another one
+    removes them. A program of another client that still has the file open then gets ESTALE behind the first block.
+
+    To reserve space behind the end of a file (`fallocate` with the size kept) is EOPNOTSUPP where that needs further
+    blocks.
     """
 
     shard_block_size: int = option(kinds.size(low=UNIT), default=64 << 20, help="the size of the blocks of new files")
@@ -522,6 +524,8 @@ class Shard(Translator):
         parts = [await read(wanted[0])] if len(wanted) == 1 else await self._blocks.side_by_side(map(read, wanted))
         if len(parts) == 1 and len(parts[0]) == size:
             return parts[0]
+        if filled and any(piece.number and not len(part) for piece, part in zip(wanted, parts, strict=True)):
+            await self._removal.require_blocks(call, fd.gfid)
         whole = bytearray()
         for piece, part in zip(wanted, parts, strict=True):
             whole += part
@@ -543,20 +547,30 @@ class Shard(Translator):
         size = file.block_size
         first, last = offset // size, (end - 1) // size
         numbers = [*range(first, 1), *await self._blocks.existing(call, fd.gfid, range(max(first, 1), last + 1))]
+        found = await self._seek_among(call, fd, numbers, offset, what, end)
+        if last:  # only now: the blocks may have gone meanwhile
+            await self._removal.require_blocks(call, fd.gfid)
+        if found is None:
+            raise fail(errno.ENXIO, offset)
+        return Sought(found)
+
+    async def _seek_among(
+        self, call: Call, fd: Fd, numbers: Iterable[int], offset: int, what: int, end: int
+    ) -> int | None:
+        """`numbers`: the blocks that may exist from the offset on. None: no data follow."""
+        size = self._files[fd.gfid].block_size or 0
         for number in numbers:
             start = number * size
             if what == SEEK_HOLE and start > offset:
-                return Sought(offset)  # the block before this one is missing
+                return offset  # the block before this one is missing
             found = await self._seek_in_block(call, fd, number, max(offset - start, 0), what)
             if what == SEEK_DATA and found is not None and start + found < end:
-                return Sought(start + found)
+                return start + found
             if what == SEEK_HOLE:
                 if found is None or found < size:
-                    return Sought(min(max(offset, start + (found or 0)), end))
+                    return min(max(offset, start + (found or 0)), end)
                 offset = start + size
-        if what == SEEK_HOLE:
-            return Sought(min(offset, end))
-        raise fail(errno.ENXIO, offset)
+        return min(offset, end) if what == SEEK_HOLE else None
 
     async def _seek_in_block(self, call: Call, fd: Fd, number: int, offset: int, what: int) -> int | None:
         """None: the block is missing, or has no such place behind the offset."""
