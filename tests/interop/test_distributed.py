@@ -312,3 +312,20 @@ def test_a_write_appends_if_its_flags_say_so(name: str, request: pytest.FixtureR
             await anyio.to_thread.run_sync(wait_until, lambda: not any(map(Path.exists, removed)), "every fd is closed")
 
     anyio.run(check)
+
+
+def test_a_directory_gets_its_quota_on_a_new_brick(cluster: Cluster) -> None:
+    volume = cluster.volume("limited", bricks=1)
+    with volgraph.open_sync(volume.url) as vol:
+        vol.mkdir("/d")
+    key, new = "trusted.glusterfs.quota.limit-set.1", volume.bricks[0].with_name("unlimited")
+    cluster.gluster("volume", "quota", volume.name, "enable")
+    cluster.gluster("volume", "quota", volume.name, "limit-usage", "/d", "2MB")
+    cluster.gluster("volume", "add-brick", volume.name, f"{cluster.host}:{new}", "force")
+
+    def has_directory() -> bool:
+        main(["ls", f"{volume.url}:/d"])
+        return (new / "d").exists()
+
+    wait_until(has_directory, "the new brick takes part")
+    assert os.getxattr(new / "d", key) == os.getxattr(volume.bricks[0] / "d", key)

@@ -16,6 +16,8 @@ from .name_hash import hash_of
 
 ON_ALL_COPIES = ("user.", "security.", "system.posix_acl_")
 """The extended attributes that are copied."""
+QUOTA_LIMITS = ("trusted.glusterfs.quota.limit-set", "trusted.glusterfs.quota.limit-objects")
+"""A new copy of a directory gets these, too. Without them its brick would let every client write beyond the limit."""
 
 
 async def mend(children: Children, loc: Loc, copies: Copies, *, wait: bool) -> None:
@@ -63,12 +65,15 @@ async def _make_missing(children: Children, loc: Loc, copies: Copies, wait: bool
             return
         source = now.counts or next(iter(now.replies))
         right, xattrs = now.replies[source].iatt, await _xattrs(children, source, gfid)
+        limits = await _quota_limits(children, source, gfid)
         for child in now.missing:
             if await gfid_at(children, child, Loc(gfid)) == gfid:
                 continue  # it has another name there: GlusterFS's bricks would make a second one, which hides the files
             await child.mkdir(children.own_call({"gfid-req": gfid}), place, right.mode & 0o7777, 0)
             await _give_rights(children, child, right)
             await child.setxattr(children.own_call(), Loc(gfid), {**xattrs, LAYOUT_KEY: NO_RANGE.pack()})
+            for key, limit in limits.items():
+                await child.setxattr(children.own_call(), Loc(gfid), {key: limit})
         if now.everyone_answered and not now.are_marked:  # the copy that counted was the missing one
             await source.setxattr(children.own_call(), Loc(gfid), {MDS_KEY: NO_CHANGE_MISSED})
 
@@ -82,6 +87,12 @@ async def _give_rights(children: Children, child: Translator, right: Iatt) -> No
 async def _xattrs(children: Children, child: Translator, gfid: Gfid) -> Mapping[str, bytes]:
     values = (await child.getxattr(children.own_call(), Loc(gfid), None)).values
     return {key: value for key, value in values.items() if key.startswith(ON_ALL_COPIES)}
+
+
+async def _quota_limits(children: Children, child: Translator, gfid: Gfid) -> Mapping[str, bytes]:
+    """A brick tells them only if it is asked for them by name."""
+    told = (await child.lookup(children.own_call(dict.fromkeys(QUOTA_LIMITS, 0)), Loc(gfid))).xdata or {}
+    return {key: bytes(told[key]) for key in QUOTA_LIMITS if key in told}
 
 
 async def _copy_xattrs(children: Children, copies: Copies, source: Translator) -> None:
