@@ -110,8 +110,9 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         if spec is None:
             raise ValueError(
                 "which volume? write volgraph://SPEC:/path, with a colon behind the spec, or give"
-                " storage_options={'spec': SPEC}; a SPEC is a file, or gluster://HOST/VOLUME. For fsspec.generic add"
-                " inst_kwargs={'default_method': 'options'}: without it the URL is not looked at"
+                " storage_options={'spec': SPEC}; a SPEC is a file. A cluster needs the colon, too:"
+                " gluster://HOST/VOLUME:/path. For fsspec.generic add inst_kwargs={'default_method': 'options'}:"
+                " without it the URL is not looked at"
             )
         super().__init__(asynchronous=True, **options)  # True: no thread of fsspec, as the volume has its own
         self.asynchronous = asynchronous

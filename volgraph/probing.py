@@ -102,7 +102,7 @@ async def _ask_cluster(watch: Translator) -> Probe:
             if error.errno != errno.EROFS:
                 return Probe()
     option = f"gluster volume set {watch.volfile_id} features.read-only off"
-    return Probe(advice=f"read-only (to allow changes: {option})" if bricks else "")
+    return Probe(advice=f"read-only (to allow changes: {option}; or features.worm, if that is on)" if bricks else "")
 
 
 async def _ask_leaf(leaf: Translator) -> Probe:

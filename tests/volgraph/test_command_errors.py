@@ -100,6 +100,8 @@ def test_a_slip_is_one_line_that_names_what_was_meant(folder: Path, capsys: pyte
     assert told("ls", "good.vol/d/e") == (1, "good.vol/d/e: Not a directory (did you mean good.vol:/d/e?)\n")
     assert told("cat", "good.vol/f") == (2, "good.vol/f: this is no path in a volume: write good.vol:/f\n")
     assert told("cp", "f", "good.vol/d")[1].startswith("both are local paths: write one of them as good.vol:/d, or")
+    assert "as gluster://nas/photos:/f, or" in told("cp", "f", "gluster://nas/photos/f")[1]
+    assert told("cat", "gluster://nas/photos/d/f")[1].endswith("write gluster://nas/photos:/d/f\n")
     assert told("umount", "mnt") == (1, "mnt: nothing is mounted here\n")
     assert told("cp", "f", "good.vol:")[1].startswith("both are local paths: write one of them as good.vol:/, or use")
     assert told("cp", "good.vol:/f", "good.vol:") == (

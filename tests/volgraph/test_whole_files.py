@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import volgraph
+from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator
 from volgraph.graph.whole_files import ATTRIBUTES_KEY, CONTENTS_KEY, WHOLE_MAX, WholeFile
 from volgraph.translators.cluster.afr import Afr
@@ -269,3 +270,13 @@ async def test_a_pool_knows_size_and_time_of_a_whole_file_while_its_disk_is_away
     (tmp_path / "b").rename(tmp_path / "away")
     async with volgraph.open(pool()) as vol:
         assert await listed(vol) == before
+
+
+def test_a_copy_that_is_read_past_a_cipher_is_said_to_be(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "a").mkdir()
+    disk = f"volume a\n  type storage/posix\n  option directory {tmp_path}/a\nend-volume\n"
+    for kind, said in (("features/shard", True), ("cluster/afr", False)):
+        (tmp_path / "v.vol").write_text(f"{disk}volume top\n  type {kind}\n  subvolumes a\nend-volume\n")
+        (tmp_path / "a/f").write_text("stored")
+        assert main(["cp", "--copy", "a", f"{tmp_path}/v.vol:/f", str(tmp_path / "out")]) == 0
+        assert ("a is read as it is stored, without what top" in capsys.readouterr().err) is said

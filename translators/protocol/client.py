@@ -333,7 +333,8 @@ class Client(Translator):
             return ""
         if self.remote_port is None and (found := OF_CLUSTER.fullmatch(self.name)):
             who, option = ("name in its certificate", "ssl-allow") if self.ssl_enabled else ("address", "allow")
-            return f"to let this machine in, name it: gluster volume set {found[1]} auth.{option} LIST, with the {who}"
+            command = f"gluster volume set {found[1]} auth.{option} LIST"
+            return f"to let this machine in, name it: {command}, with the {who}; auth.reject must not name it"
         if self.username is not None:
             return f"correct username and password of {self.name} {IN_SPEC}"
         return f"give {self.name} a username and password {IN_SPEC} or allow this machine at the server"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import errno
 import os
+import re
 from typing import Any
 
 from volgraph.graph.lazy_attrs import frozen
@@ -95,11 +96,19 @@ def with_divider(text: str) -> str:
     return f"{spec}:/{path}" if slash else ""
 
 
+def with_colon(text: str) -> str:
+    """`gluster://nas/photos:/2020` for `gluster://nas/photos/2020`; else "". Only where a path is needed: the name of a
+    volume may have a slash, too."""
+    found = re.fullmatch(r"(gluster://[^/]+/[^/:]+)(/.*)?", text)
+    return f"{found[1]}:{found[2] or '/'}" if found else ""
+
+
 def full_path(text: str) -> VolumePath:
     """A path inside a volume, with its spec and its `:/`."""
     found = any_path(text)
     if isinstance(found, str):
-        meant = with_slash(text) or with_divider(text) or f"{text if os.path.isfile(text) else 'SPEC'}:/path"
+        meant = with_slash(text) or with_divider(text) or with_colon(text)
+        meant = meant or f"{text if os.path.isfile(text) else 'SPEC'}:/path"
         raise Usage(f"{text}: this is no path in a volume: write {meant}")
     return found
 

@@ -6,10 +6,12 @@ import argparse
 import errno
 import os
 import stat as mode_bits
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from volgraph.graph import Graph
+from volgraph.graph import Graph, Translator, children_first
+from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import YAML_SUFFIXES
 
 from ..copying import Copy, LocalTree, Tree, VolumeTree
@@ -26,6 +28,7 @@ from .arguments import (
     any_path,
     is_same_spec,
     spec_options_of,
+    with_colon,
     with_divider,
     with_slash,
 )
@@ -64,7 +67,7 @@ async def cp(args: argparse.Namespace) -> int:
     sources, target = [any_path(text) for text in args.sources], any_path(args.target)
     if isinstance(target, str) and any(isinstance(source, str) for source in sources):
         texts = [args.target, *args.sources]
-        hints = (*map(with_slash, texts), *map(with_divider, texts), *map(_as_volume, texts))
+        hints = (*map(with_slash, texts), *map(with_divider, texts), *map(with_colon, texts), *map(_as_volume, texts))
         meant = next(filter(None, hints), "SPEC:/path")
         raise Usage(f"both are local paths: write one of them as {meant}, or use the cp of your system")
     if isinstance(target, str) and (meant := _meant(target, sources)):
@@ -94,7 +97,7 @@ async def cp(args: argparse.Namespace) -> int:
 def _meant(target: str, sources: Sequence[VolumePath | str]) -> str:
     """The volume that a person means who forgets the end of `photos.vol:/`; else "". Otherwise the file would become a
     local one, or even replace the spec."""
-    if _is_spec(target.partition(":")[0]) and (meant := with_slash(target)):
+    if meant := with_colon(target) or (_is_spec(target.partition(":")[0]) and with_slash(target)):
         return meant
     return "" if all(_is_spec(last_name(source)) for source in sources) else _as_volume(target)
 
@@ -135,6 +138,18 @@ async def _require_copy(args: argparse.Namespace, source: VolumePath | str, targ
             f"{source.spec} has no copy '{args.copy}' (it has: {known}). A copy below a server can be read only on that"
             " machine, with the spec that is served"
         )
+    if passed := _readers_above(graph, args.copy):
+        how = f"{args.copy} is read as it is stored, without what {' and '.join(passed)} above it makes of the bytes"
+        print(printable(f"volgraph: {how}"), file=sys.stderr)
+
+
+def _readers_above(graph: Graph, copy: str) -> list[str]:
+    """The nodes above a copy that may change what is read, such as a cipher."""
+    from volgraph.translators import Afr, Distribute, Unify
+
+    plain = [kind.readv for kind in (Translator, Afr, Distribute, Unify)]
+    above = [node for node in graph.nodes if any(each.name == copy for each in children_first(node)[:-1])]
+    return [node.name for node in above if type(node).readv not in plain]
 
 
 async def _target(

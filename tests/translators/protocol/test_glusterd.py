@@ -600,7 +600,8 @@ def test_a_volume_that_cannot_be_changed_says_so_with_the_command_that_allows_it
                 await anyio.sleep(5)  # until the first look for things to heal is over
                 found = await health_of(volume.graph)
             command = "gluster volume set photos features.read-only off"
-            assert found.sentence == f"degraded: photos-replicate-0-watched: read-only (to allow changes: {command})"
+            how = f"to allow changes: {command}; or features.worm, if that is on"
+            assert found.sentence == f"degraded: photos-replicate-0-watched: read-only ({how})"
             assert [each.line for each in found.commands] == [command]
 
             cluster.specs[b"photos"] = mirror_of(0, 1, 2)  # now one of them takes changes: it is a fault of the others
@@ -645,6 +646,7 @@ def test_a_brick_that_does_not_let_a_machine_in_is_named_with_the_option_that_do
             await client.graph.heard_from_top(10)
             assert client.way_back == (
                 "to let this machine in, name it: gluster volume set photos auth.allow LIST, with the address"
+                "; auth.reject must not name it"
             )
 
     run(main, 1, backend)
