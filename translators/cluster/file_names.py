@@ -27,6 +27,15 @@ def fits(name: bytes, pattern: str) -> bool:
     return fnmatchcase(os.fsdecode(name).lower(), pattern.lower())
 
 
+def why_it_misleads(pattern: str) -> str:
+    """For a warning about a pattern that fits no file, or hardly one; else ""."""
+    if "/" in pattern:
+        return f"the pattern '{pattern}' fits no file: it is compared with the name alone, not with the folder"
+    if ",*" in pattern.replace(" ", ""):
+        return f"the pattern '{pattern}' fits only names with a comma: give each ending a pattern of its own"
+    return ""
+
+
 def with_tag(name: bytes, tag: str) -> bytes:
     """`film.mkv` with `.from-b` is `film.from-b.mkv`: programs know a file by its ending. A long name is shortened."""
     found = ENDING.search(name)

@@ -31,6 +31,7 @@ from ..healing import (
     without_self_heal,
 )
 from ..healing.decisions import ONLY_FORMER_DISK
+from ..healing.mirrored_pools import mirrors_pools
 from ..health import missing_children, progress_of
 from ..next_command import commands_in
 from ..opening import entered, not_connected, started, warn_of_missing_copies
@@ -54,6 +55,7 @@ from .strange_owners import strange_owners
 
 if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import HealReport
+    from volgraph.translators.cluster.unify.looking_over import Finding
 
 ABOUT = (
     "The output has a line for each object. `healed`: all copies are equal now. `pending`: a copy is away; heal again"
@@ -193,6 +195,7 @@ async def heal(args: argparse.Namespace) -> int:
     words = SpecWords(where.spec, spec_options_of(args))
     # Before the volume is opened: it may be down until the copy is accepted.
     before, old = await _accepted(args, where, words) if args.accept else (None, ())
+    adopted = await _namespaces_built(args, where) if args.adopt else []
     limit = SHOWN if (args.accept or sys.stdout.isatty()) and not args.list else math.inf
     healed = HealedLines(limit)
     async with opened_to_look(args, where.spec) if args.info else opened_to_heal(args, where.spec) as volume:
@@ -204,7 +207,7 @@ async def heal(args: argparse.Namespace) -> int:
             await add_those_that_came_back(volume.graph, old, report)
         try:
             with _saying_how_to_go_on(args):
-                found = await look_over(volume.graph, where.path, args.adopt, args.keep, change=not args.info)
+                found = adopted + await look_over(volume.graph, where.path, args.adopt, args.keep, not args.info)
         except OSError:
             if report.items and args.format != "json":  # no later heal can tell which names have come back
                 healed.end(report.healed)
@@ -259,6 +262,16 @@ async def _accepted(
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 error.add_note(f"make some room there first, such as by {words.command('rm', path='/PATH')}")
             raise
+
+
+async def _namespaces_built(args: argparse.Namespace, where: VolumePath) -> list[Finding]:
+    """A mirror of pools that have all lost their namespaces is down. So these are built before it is opened."""
+    spec = without_self_heal(await linked(args, where.spec))
+    if not mirrors_pools(spec):
+        return []
+    async with entered(spec, args.wait, brief=True) as graph:
+        found = [] if graph.top.state is State.UP else await look_over(graph, adopt=True)
+    return [each for each in found if each.kind in ("adopted", "empty")]
 
 
 def _what_helps(report: HealReport, away: Sequence[str], words: SpecWords) -> Iterator[str]:

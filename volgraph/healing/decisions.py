@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import shlex
 from collections.abc import Collection
 from typing import TYPE_CHECKING
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING
 from volgraph.graph import Graph, State, children_first
 
 from ..attaching import owner_of
+from .mirrored_pools import drop_old_blame
 from .remaining import Remaining, remaining
 
 if TYPE_CHECKING:
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from volgraph.translators.cluster.unify import Unify
 
 
+PATHS_SHOWN = 3
 ONLY_FORMER_DISK = "would be used without changes that only the former disk of"
 """By these words a command knows the refusal of `accept`. The type of an error is lost on its way from the program that
 has the disks."""
@@ -79,13 +82,12 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
         cluster = "cluster/unify" if of_unifies and not of_mirrors else "cluster/afr"
         raise unknown("child", name, {*of_mirrors, *of_unifies}, cluster)
     for afr in () if anyway else above:
-        if older := await afr.older_than(name):
-            why = f"{' and '.join(older)} {ONLY_FORMER_DISK} {name} has"
-            raise OSError(errno.ENODATA, f"{name} is not accepted, as {why}")
+        await _require_no_older_copies(graph, afr, name)
     for copy in [child for cluster in (*above, *unifies) for child in cluster.children if child.name == name]:
         for leaf in children_first(copy):
             if isinstance(leaf, Posix):
                 await leaf.take_new_disk()
+    await drop_old_blame(graph, name)
     for unify in unifies:
         await unify.accept(name)
     for afr in above:
@@ -98,6 +100,17 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
     for unify in _missing_the_disk(graph, name) if join else ():
         await unify.forget_disk(name)
     return report
+
+
+async def _require_no_older_copies(graph: Graph, afr: Afr, name: str) -> None:
+    """ENODATA: whole copies, or with `replicate` some files, lack what only the former disk of this child has."""
+    older = await afr.older_than(name)
+    if not older and afr.copies.up and name in afr.kept_out and not afr.wanted_copies.everywhere:
+        left = (await remaining(graph, afr, name)).incomplete
+        paths = sorted({os.fsdecode(path) for paths in left.values() for path in paths})
+        older = paths if len(paths) <= PATHS_SHOWN else [*paths[:PATHS_SHOWN], f"{len(paths) - PATHS_SHOWN:,} more"]
+    if older:
+        raise OSError(errno.ENODATA, f"{name} is not accepted, as {' and '.join(older)} {ONLY_FORMER_DISK} {name} has")
 
 
 def _missing_the_disk(graph: Graph, name: str) -> list[Unify]:

@@ -55,6 +55,8 @@ async def look_over(
     names = [child.name for unify in unifies for child in unify.children]
     if keep and keep not in names:
         raise OSError(errno.EINVAL, f"no cluster/unify has a child '{keep}': write one of {', '.join(sorted(names))}")
+    for unify in unifies if discard else ():  # all, before the first one removes a name
+        await unify.require_every_disk()
     if discard and await make_way_for_copies(graph, look=True):
         for afr in mirrors_up(graph):
             await afr.heal(full=True)

@@ -2,10 +2,13 @@
 
 import errno
 
+import attrs
 import pytest
 
+import volgraph
 from tests.translators.cluster.unify_bench import Bench, Gate, breaches, error_of, unified
 from volgraph.graph import fail
+from volgraph.translators import Memory, Unify
 
 pytestmark = pytest.mark.anyio
 
@@ -55,3 +58,30 @@ async def test_no_disk_has_room_for_a_directory(monkeypatch: pytest.MonkeyPatch)
         Full(bench.gates[0], monkeypatch)
         assert await error_of(bench.mkdir("d")) == errno.ENOSPC
         assert await bench.entries() == {}
+
+
+async def test_a_disk_without_room_for_a_directory_says_so_and_can_be_drained() -> None:
+    disks = [Memory("a"), Memory("b")]
+    pool = Unify("pool", disks, namespace=Memory("names"))
+    async with volgraph.open(pool) as vol:
+        await vol.mkdir("/old")
+        await pool.drain("b")
+        await vol.write_bytes("/old/on-a", b"text")
+        await pool.undo_drain("b")
+        disks[0].mkdir = lambda *args: _no_room()
+        disks[0].statfs = lambda *args: _all_used(disks[1], *args)
+        await vol.mkdir("/new")
+        for change in (vol.rename, vol.link):
+            assert await error_of(change("/old/on-a", "/new/on-a")) == errno.ENOSPC
+        await vol.rename("/old", "/new/old")
+        assert ["has no room" in each.note for each in await pool.look_over()] == [True]
+        assert not (await pool.drain("a")).left
+        assert await vol.read_bytes("/new/old/on-a") == b"text"
+
+
+async def _no_room() -> None:
+    raise fail(errno.ENOSPC)
+
+
+async def _all_used(like: Memory, *args):
+    return attrs.evolve(await like.statfs(*args), bfree=0, bavail=0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from volgraph.graph import State, link
+from volgraph.translators import Memory
 from volgraph.translators.cluster.unify import Unify
 from volgraph.volspec import SpecError, parse
 
@@ -84,3 +85,9 @@ def test_read_only_children_are_read_as_a_list() -> None:
     assert top.read_only_subvolumes == ("left",)
     found = problems(spec("option rr.read-only-subvolumes left,nowhere"))
     assert found == [(14, "'nowhere' is no child")]
+
+
+@pytest.mark.parametrize("pattern", ["photos/*", "*.jpg,*.png", "*.jpg, *.png", "*.jpg", "a,b*"])
+def test_a_pattern_that_fits_no_picture_gets_a_warning(pattern: str) -> None:
+    pool = Unify("pool", [Memory("a"), Memory("b")], namespace=Memory("n"), scheduler="switch", cases=f"{pattern}:a")
+    assert [pattern in each for each in pool.warnings()] == ([] if pattern in ("*.jpg", "a,b*") else [True])

@@ -337,6 +337,9 @@ class Assembly(ReplicaSet):
         await self.known.quiet()
         await self.rest()
         report = await self.crawler.heal(gfid, full, policy, name, told, pace, waits_for_others=True)
+        if gfid is None and report.failed and await self.crawler.give_up_unwanted(report.failed, full):
+            healed, report = report.healed, await self.crawler.heal(None, full, policy, name, told, pace)
+            report.healed[:0] = healed
         if gfid is None and report.clean:
             await self.crawler.give_wanted_copies(report, full, told, pace)
         return report

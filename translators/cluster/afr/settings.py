@@ -13,6 +13,7 @@ from volgraph.graph import Capability, Translator, children_first, option
 from volgraph.graph import options as kinds
 from volgraph.graph.registry import USE_GLUSTERFS
 
+from ..file_names import why_it_misleads
 from .healing.resolving import FORMS, Policy
 from .verdict import Quorum, quorum_of, risks_of
 from .wanted_copies import WantedCopies
@@ -219,6 +220,7 @@ class AfrSettings(Translator):
         # All programs of a machine reach the same disks of it, so only servers can be reached one without the other.
         found = risks_of(self.asked_quorum) if any(node.remote for node in children_first(self)) else []
         with suppress(ValueError):  # another line says what is wrong with the option
+            found += filter(None, (why_it_misleads(pattern) for pattern, _ in self.wanted_copies.rules))
             if self.wanted_copies.of(b"") == 1:  # this name fits no pattern but `*`
                 found.append("most files have one copy only, and are lost with its disk: option replicate says so")
         return found

@@ -9,12 +9,27 @@ from __future__ import annotations
 import errno
 import stat
 from collections.abc import Sequence
+from contextlib import suppress
 
-from volgraph.graph import ROOT_GFID, Iatt, Loc, LookedUp, NewAttributes, Outcome, Translator, fan_out
+from volgraph.graph import (
+    ROOT_GFID,
+    ROOT_LOC,
+    Gfid,
+    Iatt,
+    Loc,
+    LookedUp,
+    NewAttributes,
+    Outcome,
+    Translator,
+    fail,
+    fan_out,
+)
 
 from . import access_lists
 from .holders import entry_at
 from .members import Members
+from .paying import is_at
+from .schedulers import LEAST_FREE
 from .strays import put_directory
 from .transaction import change_names
 from .verdict import ABSENT, differing_type
@@ -38,6 +53,24 @@ async def compare(members: Members, loc: Loc, entry: Iatt) -> None:
     await access_lists.heal(members, entry.gfid, outcomes)
     if all(outcome.ok for outcome in outcomes):
         state.compared = generation
+
+
+async def explained(members: Members, child: Translator, directory: Gfid, error: OSError) -> OSError:
+    """The error of a child that was to get a name in this directory. A full disk gets a new directory only when it has
+    room again: until then it says ESTALE, which tells a person nothing."""
+    if error.errno not in ABSENT:
+        return error
+    with suppress(OSError):
+        (there,) = await fan_out((child,), Translator.lookup, members.own_call(), Loc(directory))
+        is_lacking = there.errno in ABSENT and await is_at(members, members.namespace, directory, Loc(directory))
+        if is_lacking and await _is_full(members, child):
+            return fail(errno.ENOSPC, f"{child.name} has no room for the directory (balance makes some)")
+    return error
+
+
+async def _is_full(members: Members, child: Translator) -> bool:
+    space = await child.statfs(members.own_call(), ROOT_LOC)
+    return space.bavail <= space.blocks * LEAST_FREE or (space.files > 0 and space.ffree <= space.files * LEAST_FREE)
 
 
 def _missing(entry: Iatt, outcomes: Sequence[Outcome[LookedUp]]) -> list[Translator]:

@@ -39,7 +39,7 @@ from .looking import look_at_disks
 from .looking_over import LookingOver
 from .members import Members
 from .mirrors_below import have_copies_in_conflict, why_maybe_old
-from .paying import pay
+from .paying import is_at, pay
 from .relocating import CHANGED, Alone, Relocation, Stays, alone, only_mover
 from .schedulers import Scheduler
 from .strays import is_of_disk
@@ -393,7 +393,12 @@ class Moving:
                     continue
                 held = await self._on_source(entry, loc)
                 if known is None or held is None or known.iatt.gfid != held.gfid:
-                    yield Left(path, "only this disk has it: heal --adopt enters it")
+                    if held is None or not await is_at(members, members.namespace, held.gfid, Loc(held.gfid)):
+                        yield Left(path, "only this disk has it: heal --adopt enters it")
+                    elif held.is_dir:  # a full disk has not moved it yet
+                        todo.append((held.gfid, path))
+                    else:
+                        yield Left(path, "the volume has it under another name: heal tells")
                 elif known.iatt.is_dir:
                     with suppress(OSError):
                         await directory_heal.compare(members, loc, known.iatt)

@@ -9,6 +9,8 @@ anew. What the heal of a mirror below has kept beside a file needs no question: 
 from __future__ import annotations
 
 import errno
+import logging
+import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from time import localtime, strftime
@@ -24,6 +26,7 @@ from volgraph.graph.whole_listing import entries_of
 from ..file_names import is_kept_version
 from . import directory_heal
 from .adopting import adopt_copy, adopt_directory, adopt_file, holder_of_original, present_ones_first
+from .blame import remembered
 from .copying import clear_staging
 from .hidden import STAGING, is_hidden
 from .holders import find
@@ -41,6 +44,9 @@ from .same_files import difference
 from .saved_anew import follow_saved_file, is_saved_anew
 from .strays import free_names, is_of_disk
 from .transaction import read_settled
+from .verdict import ABSENT
+
+log = logging.getLogger("volgraph.unify")
 
 WALKS_MAX = 4
 """A walk is repeated after it has moved directories, but not for ever: programs may keep renaming them."""
@@ -80,8 +86,8 @@ class LookingOver:
     """With `discard`: only the names of those lost files are removed of which this says so. The caller has yet to bring
     them back, so the volume goes on saying that files may be lost."""
     found: list[Finding] = attrs.field(factory=list)
-    _missing: dict[Gfid, tuple[Loc, bytes, Label | None]] = attrs.field(factory=dict)
-    """Files that no child has under their name, with their paths."""
+    _missing: dict[Gfid, list[tuple[Loc, bytes, Label | None]]] = attrs.field(factory=dict)
+    """Files that no child has under their name, with these names and their paths."""
     _too_few: int = 0
     """How many files have too few copies."""
     _elsewhere: dict[Gfid, list[tuple[Translator, Loc, bytes]]] = attrs.field(factory=dict)
@@ -221,8 +227,11 @@ class LookingOver:
         there: dict[Translator, dict[bytes, Entry]] = {}
         try:
             for child in members.children_up:
-                with suppress(FileNotFoundError):
+                try:
                     there[child] = await self._entries(child, directory)
+                except OSError as error:
+                    if error.errno not in ABSENT:  # a full disk gets a directory later
+                        raise
             names = await self._names(directory)
             if await self._enter_strays(directory, path, names, there):
                 names = await self._names(directory)
@@ -309,7 +318,7 @@ class LookingOver:
             ):
                 await self._relabel(iatt.gfid, loc, label, holders[0])
         elif not members.children_away:
-            self._missing[iatt.gfid] = loc, path, label
+            self._missing.setdefault(iatt.gfid, []).append((loc, path, label))
 
     async def _relabel(self, gfid: Gfid, loc: Loc, before: Label | None, holder: Translator) -> None:
         members = self.members
@@ -428,7 +437,7 @@ class LookingOver:
 
     async def _put_in_place(self) -> None:
         """Give files that a child has under an old name the right one. Files that no child has are lost."""
-        for gfid, (loc, path, label) in self._missing.items():
+        for gfid, (loc, path, label) in ((gfid, each) for gfid, names in self._missing.items() for each in names):
             with suppress(OSError):  # a program has removed it meanwhile
                 for child, old, _ in self._elsewhere.get(gfid, ()) if self.change else ():
                     await self._move(child, gfid, old, loc)
@@ -444,7 +453,7 @@ class LookingOver:
                         self._report("lost", path, note=note)
                         continue
                     try:
-                        if await self._discard(gfid, loc):
+                        if await self._discard(gfid, loc, path):
                             self._report("discarded", path, note=note)
                     except OSError as error:
                         self._report("failed", path, note=str(error))
@@ -480,7 +489,7 @@ class LookingOver:
         found = await read_settled(self.members, lambda: find(self.members, self.members.own_call(), loc))
         return found.gfid == gfid and found.is_lost
 
-    async def _discard(self, gfid: Gfid, loc: Loc) -> bool:
+    async def _discard(self, gfid: Gfid, loc: Loc, path: bytes) -> bool:
         """Remove the name of a lost file. Nobody can change the name meanwhile, so it never belongs to a file that a
         program has just put there, or that is on a disk which has gone away since."""
         members = self.members
@@ -488,6 +497,10 @@ class LookingOver:
             members.require_every_disk()
             if not await is_at(members, members.namespace, gfid, loc) or not await self._is_lost(gfid, loc):
                 return False
+            found = await find(members, members.own_call(), loc)
+            if self.is_spare is not None and found.label is not None and await remembered(members, found):
+                where = f"its newest version ({_version(found.label)}) was on a lost disk of {members.name} alone"
+                log.warning("%s goes back in time: %s", os.fsdecode(path), where)
             await members.namespace.unlink(members.own_call(), loc)
             return True
 

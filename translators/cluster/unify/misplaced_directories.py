@@ -13,6 +13,7 @@ import attrs
 from volgraph.graph import Gfid, Loc, Translator
 from volgraph.graph.lazy_attrs import define
 
+from .directory_heal import explained
 from .locking import locked
 from .members import Members
 from .mirrors_below import why_maybe_old
@@ -38,7 +39,7 @@ class MisplacedDirectories:
             try:
                 await self._move(child, gfid, new)
             except OSError as error:
-                failed(path, child, error)
+                failed(path, child, await explained(self.members, child, new.parent, error))
         return bool(misplaced)
 
     async def _move(self, child: Translator, gfid: Gfid, new: Loc) -> None:

@@ -16,6 +16,7 @@ from volgraph.graph import NULL_GFID, Call, Loc, Removed, Renamed, Translator, f
 
 from ..one_reply import first_error
 from .debts import owe_for
+from .directory_heal import explained
 from .finishing import finish, undo_move
 from .holders import Found, holders_at, object_at, object_or_none, owe_file
 from .intents import Intent, declare, withdraw
@@ -100,6 +101,7 @@ async def _move(
     error = first_error(outcomes)
     held: list[Removed | Renamed] = [outcome.value for outcome in outcomes if outcome.value is not None]
     if error is not None:
+        error = await explained(members, next(each.child for each in outcomes if not each.ok), new.parent, error)
         if target is None:
             with suppress(OSError):
                 await undo_move(members, source.gfid, intent)

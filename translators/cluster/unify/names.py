@@ -20,7 +20,7 @@ from volgraph.graph import Call, Gfid, Loc, Made, Removed, Translator, fail, fan
 
 from ..one_reply import first_error
 from .debts import owe_for
-from .directory_heal import heal_missing
+from .directory_heal import explained, heal_missing
 from .finishing import finish
 from .holders import holders_at, lost, object_at, object_or_none, owe_file
 from .intents import Intent, declare, withdraw
@@ -57,10 +57,10 @@ async def link(members: Members, call: Call, old: Loc, new: Loc) -> Made:
             entry = await members.namespace.link(call, old, new)
             holder = found.holder
             made = await in_free_place(members, holder, new, lambda: holder.link(call, old, new))
-        except OSError:
+        except OSError as error:
             with suppress(OSError):
                 await finish(members, found.gfid, intent)
-            raise
+            raise await explained(members, found.holder, new.parent, error) from None
         await withdraw(members, found.gfid)
         return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Awaitable, Collection, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 import attrs
@@ -34,6 +35,7 @@ from volgraph.graph import (
 )
 
 from . import access_lists
+from .blame import noting_blame
 from .holders import asks_for_truth
 from .labels import label_written, write_label
 from .leases import Lease
@@ -252,11 +254,19 @@ class OnePlace(Translator):
 
     def xattrop(self, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]:
         self._refuse_write(values)
-        return self._at_loc(call, loc, lambda place, loc: place.xattrop(call, loc, kind, values))
+
+        def count(place: Translator, loc: Loc) -> Awaitable[Xattrs]:
+            return noting_blame(self.members, place, loc.gfid, values, partial(place.xattrop, call, loc, kind, values))
+
+        return self._at_loc(call, loc, count)
 
     def fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]:
         self._refuse_write(values)
-        return self._at_fd(call, fd, lambda place, _: place.fxattrop(call, fd, kind, values))
+
+        def count(place: Translator, _: Loc) -> Awaitable[Xattrs]:
+            return noting_blame(self.members, place, fd.gfid, values, partial(place.fxattrop, call, fd, kind, values))
+
+        return self._at_fd(call, fd, count)
 
     def _refuse_read(self, name: str | None) -> None:
         if name in self.members.keys.all or name in HEAL_INDEX_KEYS:

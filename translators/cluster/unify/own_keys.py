@@ -9,6 +9,8 @@ class OwnKeys:
         """In the namespace: a change that is under way (see intents.py)."""
         self.label = f"trusted.volgraph.{unify}.label"
         """On a file in the namespace: which disk has it (see labels.py)."""
+        self.blames = f"trusted.volgraph.{unify}.blames."
+        """On a file in the namespace, followed by a key of an afr: the file has marks there (see blame.py)."""
         self.debt = f"trusted.volgraph.{unify}.debt"
         """On a debt (see debts.py)."""
         self.disk_id = f"trusted.volgraph.disk.{unify}"

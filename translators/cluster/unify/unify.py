@@ -48,8 +48,10 @@ from volgraph.graph import options as kinds
 from volgraph.graph.keys import SUSPECT_KEY
 from volgraph.translators.storage.missed_record import is_meant
 
+from ..file_names import why_it_misleads
 from ..one_reply import reply_of_all, total_space
 from . import attributes, directory_heal, listing, moving, names, suspicion
+from .blame import tell_what_is_remembered
 from .copies_kept import has_too_few
 from .emptying import Moved, Report, balance, drain, undo_drain
 from .glancing import glance
@@ -206,6 +208,8 @@ class Unify(OnePlace):
     def warnings(self) -> Sequence[str]:
         if self.scheduler == "alu":
             return ["scheduler 'alu' is the same as 'free': only the free space counts"]
+        with suppress(ValueError):  # `problems` tells
+            return [why for case in cases_of(self.cases) if (why := why_it_misleads(case.pattern))]
         return []
 
     @property
@@ -300,6 +304,11 @@ class Unify(OnePlace):
         too_few = self._has_too_few if self.scheduler == "switch" else None
         looking = LookingOver(self.members, adopt, below, keep, change, discard, too_few)
         return await self.tasks.start(looking.run())
+
+    async def require_every_disk(self) -> None:
+        """ENOTCONN: a disk is away that may have files. EIO: the namespace is lost."""
+        await look_at_disks(self.members)
+        self.members.require_every_disk()
 
     async def discard_lost(self, is_spare: Callable[[Gfid, Loc], Awaitable[bool]]) -> None:
         """Remove the names of those lost files that the caller has elsewhere. ENOTCONN: a disk is away."""
@@ -404,6 +413,8 @@ class Unify(OnePlace):
             found = await self._find_settled(call, loc)
         if found.replaced_on is not None and not asks_for_truth(call):
             found = await self._as_saved_anew(call, loc, found)
+        if found.trouble is not None and asks_for_truth(call):
+            await tell_what_is_remembered(self.members, found)
         if not found.is_dir:
             held = None if found.held is None else found.held.xdata
             return LookedUp(iatt_for(call, found), found.entry.postparent, merged_xdata(found.entry.xdata, held))

@@ -64,7 +64,7 @@ from .healing import (
 from .history import heal_ended
 from .marks_of_moves import forget_moves, speaks_of_moves
 from .names import heal_one_name
-from .number_of_copies import NumberOfCopies, remove_surplus, want_copies
+from .number_of_copies import NumberOfCopies, give_up_unfinished, remove_surplus, want_copies
 from .one_object import heal_object
 from .overlapping import Overlapping
 from .pace import Pace
@@ -787,6 +787,20 @@ class Crawler:
         with self._faults.as_errors("the number of copies"):
             await self._give_wanted_copies(report, compares, told, pace)
 
+    async def give_up_unwanted(self, failed: Sequence[HealItem], compares: bool) -> bool:
+        """After a heal that has failed for these objects. True if some of them need less now, as a person has lowered
+        the number of copies."""
+        numbers, any_given_up = NumberOfCopies(self.afr), False
+        with suppress(OSError):  # the report tells what is wrong
+            if self.afr.wanted_copies.everywhere or (await numbers.is_settled() and not compares):
+                return False
+            wrong = await numbers.wrong()
+            for item in failed:
+                if (file := wrong.get(item.gfid)) is not None and file.has_surplus(len(self.afr.children)):
+                    with suppress(NotNow):
+                        any_given_up |= await give_up_unfinished(self.afr, item.gfid, file.wanted)
+        return any_given_up
+
     async def _give_wanted_copies(
         self, report: HealReport, compares: bool, told: Callable[[HealItem], object], pace: Pace | None
     ) -> None:
@@ -795,6 +809,8 @@ class Crawler:
             return
         wrong = await numbers.wrong()
         missing = [gfid for gfid, file in wrong.items() if any(child < file.wanted for child in file.stand_ins)]
+        if wrong:
+            await numbers.unsettled()
         for gfid in missing:
             await want_copies(self.afr, gfid, wrong[gfid].wanted)
         if missing:

@@ -14,7 +14,7 @@ import errno
 import math
 import os
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from enum import Enum
 from typing import Any, ParamSpec, TypeVar
 
@@ -544,6 +544,8 @@ class Healing:
             values |= keys.owed([other for other in sorted(behind) if not record.pending[other][kind]], [kind])
             if values:
                 await self.add(witness, self.loc, values, missed)
+        if kind is Kind.DATA:
+            await self._absolve_on_unhealed(good)
         if kind is Kind.ENTRY and not behind and await self.on_record():
             for witness in records:
                 await forget_list(self.afr.children[witness], self.call, self.gfid)
@@ -551,6 +553,17 @@ class Healing:
             {witness for witness in good if any(records[witness].pending[other][kind] for other in healed)}
         )
         self.afr.copies.ask_again(self.gfid)
+
+    async def _absolve_on_unhealed(self, good: frozenset[int]) -> None:
+        """A copy that could not be healed, such as a full one, may blame one that was. If it spares another good copy,
+        that blame is void, as they are equal. It would make a whole file unreadable once that other copy is away."""
+        holders, keys = good & self.copies.keys(), self.afr.copies.keys.pending
+        for witness in sorted(self.copies.keys() - good):
+            blame = {other: about(self.found[witness].record.pending[other], Kind.DATA) for other in sorted(holders)}
+            values = {keys[other]: taken_back(each) for other, each in blame.items() if any(each)}
+            if 0 < len(values) < len(holders):
+                with suppress(OSError):
+                    await self.add(witness, self.loc, values)
 
     async def outcome_is_known(self, kind: Kind) -> None:
         """All is equal but for what a person has to decide, and that is on record. Take back the marks of unknown

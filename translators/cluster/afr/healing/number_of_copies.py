@@ -26,6 +26,8 @@ from .examining import contents_seem_alike
 from .healing import Healing, NotNow
 from .stand_ins import say_who_stands_in
 
+CHANGING = b"changing"
+
 
 @define
 class Holding:
@@ -61,8 +63,15 @@ class NumberOfCopies:
 
     async def settled(self) -> None:
         """Note that every file has as many copies as are wanted."""
+        await self._note(self._asked)
+
+    async def unsettled(self) -> None:
+        """Before the first file is changed. If a person goes back to the former option, its note would be wrong."""
+        await self._note(CHANGING)
+
+    async def _note(self, value: bytes) -> None:
         for child in self._afr.copies.children_up():
-            await child.setxattr(self._afr.copies.own_call(), ROOT_LOC, {self._afr.copies.keys.wanted: self._asked})
+            await child.setxattr(self._afr.copies.own_call(), ROOT_LOC, {self._afr.copies.keys.wanted: value})
 
     async def wrong(self) -> Mapping[Gfid, Holding]:
         """The files that have more copies than are wanted, or fewer. A file with several names has the highest number
@@ -109,6 +118,23 @@ async def want_copies(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
     return True
 
 
+async def give_up_unfinished(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
+    """Stop healing the copies of a file that are no longer wanted, and have no version of it: the first copies, as many
+    as this, are enough. Returns whether there was such a copy. Otherwise a full disk would be filled for ever."""
+    healing = Healing(afr, gfid, afr.copies.own_call())
+    await healing.inspect()
+    async with healing.holding(Kind.DATA, waits=True):
+        await healing.inspect()
+        healing.require_all()
+        judged = healing.directed(Kind.DATA)
+        unwanted = frozenset(child for child in judged.sinks if child >= number and not healing.has_version(child))
+        if not unwanted or healing.away or not judged.sources.issuperset(range(number)):
+            return False
+        await say_who_stands_in(healing, healing.stand_ins | unwanted)
+        await healing.on_each(unwanted, Translator.ftruncate, healing.call, Fd(gfid, os.O_RDWR), 0)
+    return True
+
+
 async def remove_surplus(afr: ReplicaSet, gfid: Gfid, number: int) -> frozenset[int]:
     """Let only the first copies of a file, as many as this, hold its bytes. Returns those that held them, too. NotNow:
     a child is away, or a copy that is to stay is not known to be good."""
@@ -135,4 +161,4 @@ async def remove_surplus(afr: ReplicaSet, gfid: Gfid, number: int) -> frozenset[
     return surplus
 
 
-__all__ = ["Holding", "NumberOfCopies", "remove_surplus", "want_copies"]
+__all__ = ["Holding", "NumberOfCopies", "give_up_unfinished", "remove_surplus", "want_copies"]

@@ -1,4 +1,4 @@
-"""afr reads no older copy in the place of a newer one that is damaged.
+"""afr reads no older copy in the place of a newer one that is damaged, or on a disk of a unify that is away.
 
 The marks of a damaged copy cannot be read. But the heal index of its brick still tells whether it blames any copy.
 """
@@ -12,6 +12,7 @@ from volgraph.graph import Gfid, LookedUp, Outcome
 from volgraph.graph.errors import DAMAGED
 from volgraph.translators.storage.heal_index import XATTROP_KEY
 
+from ...remembered import OutOfReach, Remembered
 from ..replica_set import ReplicaSet
 from ..verdict import Copy
 
@@ -29,8 +30,17 @@ async def may_be_newer(afr: ReplicaSet, gfid: Gfid, damaged: Collection[int], ot
 async def refuse_older(
     afr: ReplicaSet, gfid: Gfid, outcomes: Mapping[int, Outcome[LookedUp]], copies: Mapping[int, Copy]
 ) -> None:
-    """EUCLEAN: the `copies` that can be read may be old, as the newest one is damaged."""
+    """EUCLEAN: the `copies` that can be read may be old, as the newest one is damaged. ENOTCONN: it is out of
+    reach."""
+    for child, outcome in outcomes.items():
+        if isinstance(error := outcome.error, OutOfReach) and _is_newest(afr, error.remembered, copies):
+            why = f"its newest version is on {afr.copies.name_of(child)} alone ({error.filename})"
+            raise OSError(errno.ENOTCONN, why)
     damaged = [child for child, outcome in outcomes.items() if outcome.errno in DAMAGED]
     if damaged and (newer := await may_be_newer(afr, gfid, damaged, copies)):
         names = " and ".join(map(afr.copies.name_of, newer))
         raise OSError(errno.EUCLEAN, f"its newest version is damaged on {names}: repair that disk (fsck)")
+
+
+def _is_newest(afr: ReplicaSet, away: Remembered, copies: Mapping[int, Copy]) -> bool:
+    return all(away.is_newer_than(afr.copies.keys.pending[child], copy.iatt) for child, copy in copies.items())

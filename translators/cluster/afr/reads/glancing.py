@@ -37,6 +37,8 @@ def glance(afr: ReplicaSet, call: Call, loc: Loc, path: bytes) -> Iatt | None:
     if first is None:
         return None
     readable = copies.known_readable(first.gfid)
+    if not readable:  # only stand-ins are here
+        return None
     if readable != up and not (copies.all_good(first.gfid) and _are_alike([found[child] for child in readable])):
         return None
     return found[afr.choice.of(readable, first.gfid)]
