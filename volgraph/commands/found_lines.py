@@ -44,8 +44,8 @@ def found_lines(found: Sequence[Finding], spec: SpecWords, path: str = "/", limi
     if lost:
         names = "its name" if lost == 1 else f"these {lost:,} names"
         remove = spec.command("heal", "--lost", "--discard", path=path if path != "/" else "")
+        yield "To restore lost files from a backup, remove their names first: rsync would skip them"
         yield f"If the disk with the contents does not come back, this removes {names}: {remove}"
-        yield "Do that before you restore from a backup: rsync takes a lost file for a whole one, and skips it"
     if any(each.kind == "stray" for each in found):
         yield f"To enter the strays into the volume: {adopt}"
     for few in (each.note for each in found if each.kind == "few"):

@@ -171,7 +171,8 @@ async def test_xattrs_and_counters_of_a_file_live_on_its_holder_and_of_a_directo
 
         names, holder = bench.disks.namespace.image(), bench.disks.children[0].image()
         assert (holder["/f"].xattrs, holder["/d"].xattrs) == ({"user.k": b"v"}, {})
-        assert (list(names["/f"].xattrs), names["/d"].xattrs) == ([bench.top.members.keys.label], {"user.k": b"v"})
+        own = [bench.top.members.keys.label, bench.top.members.keys.blames + "trusted.afr.x"]
+        assert (list(names["/f"].xattrs), names["/d"].xattrs) == (own, {"user.k": b"v"})
         assert [len(store.marks()) for store in (*bench.disks.children, bench.disks.namespace)] == [1, 0, 1]
 
         asking = bench.call.with_xdata({"trusted.afr.x": 12})

@@ -453,7 +453,9 @@ class LookingOver:
                         self._report("lost", path, note=note)
                         continue
                     try:
-                        if await self._discard(gfid, loc, path):
+                        if self.is_spare is not None:
+                            await self._warn_if_newest(loc, path)
+                        if await self._discard(gfid, loc):
                             self._report("discarded", path, note=note)
                     except OSError as error:
                         self._report("failed", path, note=str(error))
@@ -489,7 +491,15 @@ class LookingOver:
         found = await read_settled(self.members, lambda: find(self.members, self.members.own_call(), loc))
         return found.gfid == gfid and found.is_lost
 
-    async def _discard(self, gfid: Gfid, loc: Loc, path: bytes) -> bool:
+    async def _warn_if_newest(self, loc: Loc, path: bytes) -> None:
+        """Before a lost file makes way for that of another copy, which may have missed its last changes."""
+        members = self.members
+        found = await read_settled(members, lambda: find(members, members.own_call(), loc))
+        if found.label is not None and await remembered(members, found):
+            where = f"its newest version ({_version(found.label)}) was on a lost disk of {members.name} alone"
+            log.warning("%s goes back in time: %s", os.fsdecode(path), where)
+
+    async def _discard(self, gfid: Gfid, loc: Loc) -> bool:
         """Remove the name of a lost file. Nobody can change the name meanwhile, so it never belongs to a file that a
         program has just put there, or that is on a disk which has gone away since."""
         members = self.members
@@ -497,10 +507,6 @@ class LookingOver:
             members.require_every_disk()
             if not await is_at(members, members.namespace, gfid, loc) or not await self._is_lost(gfid, loc):
                 return False
-            found = await find(members, members.own_call(), loc)
-            if self.is_spare is not None and found.label is not None and await remembered(members, found):
-                where = f"its newest version ({_version(found.label)}) was on a lost disk of {members.name} alone"
-                log.warning("%s goes back in time: %s", os.fsdecode(path), where)
             await members.namespace.unlink(members.own_call(), loc)
             return True
 

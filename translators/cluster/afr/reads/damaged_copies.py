@@ -10,9 +10,9 @@ from collections.abc import Collection, Mapping
 
 from volgraph.graph import Gfid, LookedUp, Outcome
 from volgraph.graph.errors import DAMAGED
+from volgraph.translators.cluster.remembered import OutOfReach, Remembered
 from volgraph.translators.storage.heal_index import XATTROP_KEY
 
-from ...remembered import OutOfReach, Remembered
 from ..replica_set import ReplicaSet
 from ..verdict import Copy
 
