@@ -301,3 +301,20 @@ async def test_a_file_is_saved_at_the_moment_when_its_disk_is_back() -> None:
         await bench.settled()
         assert await bench.tree() == {"new": b"new"}
     assert breaches(disks) == []
+
+
+async def test_a_write_after_a_flush_is_labelled_by_the_next_flush_of_any_fd() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    async with unified(disks=disks) as bench:
+        gfid = (await bench.find("on1")).gfid
+        writer, other = Fd(gfid, os.O_RDWR), Fd(gfid, os.O_RDWR)
+        for fd in (writer, other):
+            await bench.top.open(bench.call, Loc(gfid), os.O_RDWR, fd)
+        for offset in (10, 20):
+            await bench.top.writev(bench.call, writer, b"x", offset)
+            await bench.top.flush(bench.call, other)
+        bench.gates[1].turn(False)
+        assert (await bench.find("on1")).size == 21
+        for fd in (writer, other):
+            bench.top.release(fd)
