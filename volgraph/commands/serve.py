@@ -50,7 +50,8 @@ async def serve(args: argparse.Namespace) -> int:
                 log.warning("%s", warning)
             for server in servers:
                 exports = ", ".join(child.name for child in server.children)
-                print(f"serving {exports} on {server.bind_address}:{server.port}", flush=True)
+                # The line and its end in one write: else the lines of servers that share an output would mix.
+                print(f"serving {exports} on {server.bind_address}:{server.port}\n", end="", flush=True)
             async for _ in signals:
                 break
     return 0
