@@ -408,7 +408,7 @@ async def test_blocks_that_another_client_has_removed_are_no_holes(removed: bool
     async with volgraph.open(shard(brick)) as volume:
         await volume.write_bytes("/f", b"a" * 3 * BLOCK)
         async with await volume.open("/f", "r") as file:
-            if removed:  # as a client of GlusterFS does it, whoever has the file open
+            if removed:  # a client of GlusterFS removes the blocks even if the file is open
                 await brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"f"))
             for entry in await entries_of(brick, Call(), DIRECTORY):
                 if not entry.name.startswith(b"."):

@@ -257,7 +257,8 @@ class Members:
         return self.known_place(gfid) if is_settled else None
 
     def remember_place(self, gfid: Gfid, place: Translator | None, since: int) -> Lease | None:
-        """`since`: the number of the newest lease when the search for the object began. Returns `known_lease`."""
+        """`since`: the number of the newest lease when the search for the object began. Returns the lease of the place,
+        if it was held by then."""
         state = self.inodes[gfid]
         state.lease, state.only_listed = self.leases.known_since(place, since), False
         return state.lease

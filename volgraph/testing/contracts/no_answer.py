@@ -27,7 +27,7 @@ async def within(seconds: float, work: Coroutine[Any, Any, None], tasks: Tasks) 
     told = ""
 
     async def watch() -> None:
-        """Looks first and cancels then, as a cancelled fop no longer shows where it has waited."""
+        """Looks before it cancels: a cancelled fop does not show where it waited."""
         nonlocal told
         await anyio.sleep(seconds)
         begun = [task.coro for task in anyio.get_running_tasks() if task.coro not in older]

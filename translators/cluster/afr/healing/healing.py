@@ -555,8 +555,8 @@ class Healing:
         self.afr.copies.ask_again(self.gfid)
 
     async def _absolve_on_unhealed(self, good: frozenset[int]) -> None:
-        """A copy that could not be healed, such as a full one, may blame one that was. If it spares another good copy,
-        that blame is void, as they are equal. It would make a whole file unreadable once that other copy is away."""
+        """A copy that could not be healed, such as a full one, may blame one that was. Take that blame back if it
+        does not blame all good copies, as these are equal. Otherwise the healed copy could not be read alone."""
         holders, keys = good & self.copies.keys(), self.afr.copies.keys.pending
         for witness in sorted(self.copies.keys() - good):
             blame = {other: about(self.found[witness].record.pending[other], Kind.DATA) for other in sorted(holders)}

@@ -7,6 +7,8 @@ person asks for, if the option or the children have changed since the last one, 
 2. Copies that are wanted and hold no bytes are blamed for them, and healed.
 3. What a copy is no longer to hold is removed last, while every child is up and no copy lacks anything. Its bytes are
    compared with those of the copies that stay.
+
+If step 1 fails, the heal gives up unfinished copies that the option does not ask for, and tries once more.
 """
 
 from __future__ import annotations
@@ -119,8 +121,8 @@ async def want_copies(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
 
 
 async def give_up_unfinished(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
-    """Stop healing the copies of a file that are no longer wanted, and have no version of it: the first copies, as many
-    as this, are enough. Returns whether there was such a copy. Otherwise a full disk would be filled for ever."""
+    """Give up the unfinished copies of a file beyond the first `number`. Returns whether there was one. Otherwise each
+    heal would try to fill a full disk with bytes that the pattern does not ask for."""
     healing = Healing(afr, gfid, afr.copies.own_call())
     await healing.inspect()
     async with healing.holding(Kind.DATA, waits=True):
