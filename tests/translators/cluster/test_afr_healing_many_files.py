@@ -27,7 +27,7 @@ from tests.translators.cluster.bench import (
 from tests.translators.cluster.identity_bench import disks
 from tests.translators.cluster.identity_bench import mirror as known_mirror
 from tests.translators.cluster.lock_play import in_virtual_time
-from volgraph.graph import Call, Fd, Flock, Loc, LockCommand, NewAttributes, fail
+from volgraph.graph import ROOT_GFID, Call, Fd, Flock, Loc, LockCommand, NewAttributes, fail
 from volgraph.graph.seams import Clock
 from volgraph.translators.cluster.afr.changelog import Kind
 from volgraph.translators.cluster.afr.healing import crawl, unbroken
@@ -213,7 +213,9 @@ async def test_what_a_killed_heal_has_left_is_no_edit_by_a_person(fop: str, befo
         assert contents(bench, 1) == {b"written after the heal was killed"}
 
 
-@pytest.mark.parametrize("then", ["nothing", "a later time", "a write to the source"])
+@pytest.mark.parametrize(
+    "then", ["nothing", "a later time", "an earlier time", "a write to the source", "a write to both", "a removal"]
+)
 @pytest.mark.usefixtures("cut_short")
 async def test_a_persons_edit_of_a_file_that_a_killed_heal_has_made_is_kept(
     then: str, monkeypatch: pytest.MonkeyPatch
@@ -226,9 +228,19 @@ async def test_a_persons_edit_of_a_file_that_a_killed_heal_has_made_is_kept(
         written = await disk.writev(Call(), Fd(gfid), WEEK, 0)
         if then == "a later time":
             await disk.setattr(Call(), Loc(gfid), NewAttributes(mtime_ns=written.post.mtime_ns + 1))
-        if then == "a write to the source":
+        if then == "an earlier time":
+            await disk.setattr(Call(), Loc(gfid), NewAttributes(mtime_ns=1))
+        if then in ("a write to the source", "a write to both"):
             with bench.without(1):
                 await bench.write("f0", NEW)
+        if then == "a write to both":
+            await bench.write("f0", NEW)
+        if then == "a removal":
+            with bench.without(1):
+                await bench.top.unlink(Call(), Loc(parent=ROOT_GFID, name=b"f0"))
+            assert len((await afr_of(bench).heal()).split_brain) == 1  # a person decides
+            assert contents(bench, 1) == {NEW, WEEK}
+            return
         await healed(bench)
 
         assert len(await bench.names()) == len(NAMES) + 1

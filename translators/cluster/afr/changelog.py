@@ -18,8 +18,8 @@ One mark is about the copy that bears it. While a heal writes a file on a disk, 
 missed earlier ones, that copy is neither the old file nor the new one: it may be full of zeros. So it says itself that
 it is not complete, under `trusted.afr.<name of the afr>.volgraph-incomplete`. The mark is set before the first byte
 changes, and goes when all bytes are synced. Without it, nothing on that disk would tell once the good copies are away.
-A copy that a heal has made together with its bytes counts 2^16 there. Nothing else on record says that these bytes are
-the volume's, and not a person's.
+A copy that a heal has made together with its bytes counts 2^16 there, and has the low 31 bits of its mtime, in ns, in
+the third counter. Nothing else on record says that these bytes are the volume's, and not a person's.
 
 Some copies of a file are to hold no bytes (see `stand_ins`). Every copy says so of each of them, by 2^30 in its data
 counter. A program that does not know this takes it for blame: it reads no such copy, and fills it when it heals. Here
@@ -34,7 +34,7 @@ from enum import IntEnum
 
 import attrs
 
-from volgraph.graph import Xdata
+from volgraph.graph import Iatt, Xdata
 from volgraph.graph.lazy_attrs import define, frozen
 from volgraph.translators.storage.heal_index import MILESTONE_SUFFIX
 from volgraph.translators.storage.heal_index import STANDS_IN as STANDS_IN
@@ -90,6 +90,11 @@ def about(counters: Counters, kind: Kind) -> Counters:
 
 def added(counters: Counters, more: Counters) -> Counters:
     return counters[0] + more[0], counters[1] + more[1], counters[2] + more[2]
+
+
+def made_whole(source: Iatt) -> Counters:
+    """The mark of a copy that a heal makes with the bytes and the times of this file."""
+    return MADE_WHOLE, 0, source.mtime_ns % 2**31
 
 
 def taken_back(counters: Counters) -> bytes:
@@ -287,6 +292,10 @@ class Record:
     def was_made_whole(self) -> bool:
         """Has a heal made this copy with its bytes, and not come to its end?"""
         return self.incomplete[Kind.DATA] >= MADE_WHOLE
+
+    def is_as_made(self, copy: Iatt) -> bool:
+        """Is this such a copy, and has it not been written since?"""
+        return self.was_made_whole and self.incomplete[-1] == made_whole(copy)[-1]
 
     @property
     def accuses(self) -> bool:

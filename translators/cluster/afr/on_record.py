@@ -35,7 +35,7 @@ from .changelog import COUNTERS, Kind, Record
 from .reads.inspecting import ABSENT
 from .reads.listing import entries_of
 from .replica_set import ReplicaSet
-from .verdict import combined_error
+from .verdict import Copy, combined_error
 
 LONG = 1000
 """The greatest number of names that one xattrop may delete from the record. More would keep other callers of the brick
@@ -97,6 +97,14 @@ async def missed_at(afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes) -> Map
     return _joined(await _told(afr, call, gfid, read)).get(name, {})
 
 
+async def is_as_left(afr: ReplicaSet, child: int, copy: Copy, stood: Stood | None) -> bool:
+    """Does a copy of a file still hold what the volume has left there? `stood`: what is on record of its contents. A
+    heal may have made the copy after that was recorded."""
+    if stood is None or stood == UNKNOWN:
+        return not copy.record.was_made_whole or copy.record.is_as_made(copy.iatt)
+    return copy.record.is_as_made(copy.iatt) or await afr.clocks.is_still(child, copy.iatt, stood)
+
+
 async def is_what_it_missed(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stood) -> bool:
     """Does a copy still hold what is on record of a name? The volume may have changed the contents of a file there
     since. Then the record of the file itself tells what they were when it was removed; or the copy says that a heal has
@@ -109,7 +117,7 @@ async def is_what_it_missed(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stoo
     if at_last is not None and await afr.clocks.is_still(child, iatt, at_last):
         return True
     is_on_record = at_last is not None or any(iatt.gfid == each.gfid for each in stood.each)
-    return iatt.is_file and is_on_record and await _was_made_whole(afr, child, iatt.gfid)
+    return iatt.is_file and is_on_record and await _is_as_made(afr, child, iatt.gfid)
 
 
 async def was_removed(afr: ReplicaSet, child: int, iatt: Iatt) -> bool:
@@ -118,10 +126,10 @@ async def was_removed(afr: ReplicaSet, child: int, iatt: Iatt) -> bool:
     return at_last is not None and at_last != UNKNOWN and await afr.clocks.is_still(child, iatt, at_last)
 
 
-async def _was_made_whole(afr: ReplicaSet, child: int, gfid: Gfid) -> bool:
+async def _is_as_made(afr: ReplicaSet, child: int, gfid: Gfid) -> bool:
     asking = afr.copies.own_call().with_xdata({afr.copies.keys.incomplete: COUNTERS.size})
     found = await afr.children[child].lookup(asking, Loc(gfid))
-    return Record.read(afr.copies.keys, found.xdata).was_made_whole
+    return Record.read(afr.copies.keys, found.xdata).is_as_made(found.iatt)
 
 
 async def missed_nothing_at(

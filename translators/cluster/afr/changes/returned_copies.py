@@ -15,14 +15,14 @@ refuses the new record. If no other child is left, the returned copies take no p
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
 from volgraph.graph import ROOT_LOC, Answers, Call, Fd, Gfid, Loc, Outcome, Translator
 from volgraph.graph.missed import MISSED_KEY, Missed, Stood, copy_tag, ours, page_of, unpack
 
-from ..changelog import ZEROS
+from ..changelog import ZEROS, Record
 from ..replica_set import ReplicaSet
 from .phases import Outcomes, Phase, Phases
 
@@ -45,10 +45,10 @@ class Announced(Protocol):
     ) -> None: ...
 
 
-def look_at_returned(transaction: Announced, behind: Collection[int], made_whole: Collection[int]) -> Phases[None]:
+def look_at_returned(transaction: Announced, behind: Collection[int], records: Mapping[int, Record]) -> Phases[None]:
     """Compare the copies `behind`, which lack bytes or attributes, with what the other copies have on record of them.
-    Those that a person has edited take no further part. The copies `made_whole` count as unchanged: a heal has written
-    them after the record was made."""
+    Those that a person has edited take no further part. `records`: the marks of those that are not complete. They
+    tell if a heal has made a copy after the others have recorded its state."""
     target = transaction.marked[0]
     tags = {child: copy_tag(transaction.afr.copies.keys.pending[child]) for child in behind}
     asking = transaction.call.with_xdata({MISSED_KEY: page_of(target.gfid)})
@@ -75,7 +75,8 @@ def look_at_returned(transaction: Announced, behind: Collection[int], made_whole
     differing = [
         child
         for child, iatt in iatts.items()
-        if child not in made_whole and not any(holds(child, iatt, each) for each in stood[tags[child]].each)
+        if not (child in records and records[child].is_as_made(iatt))
+        and not any(holds(child, iatt, each) for each in stood[tags[child]].each)
     ]
     if differing and len(transaction.afr.copies.keys.pending) > 2:
         now = yield transaction.phase("look", witnesses, partial(_ask_for_attributes, transaction))

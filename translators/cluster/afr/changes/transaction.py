@@ -119,10 +119,8 @@ class Transaction:
     """The children that are blamed for bytes that they missed before this transaction."""
     _returned: frozenset[int] = attrs.field(init=False, default=frozenset())
     """These, and the children that are blamed for attributes: their size or mtime may be on record."""
-    _incomplete: frozenset[int] = attrs.field(init=False, default=frozenset())
-    """The children that say of themselves that they have only a part of the file."""
-    _made_whole: frozenset[int] = attrs.field(init=False, default=frozenset())
-    """Those of them that a heal has made with their bytes."""
+    _incomplete: Mapping[int, Record] = attrs.field(init=False, default={})
+    """The children that say of themselves that they have only a part of the file, with their marks."""
     _refusing: frozenset[int] = attrs.field(init=False, default=frozenset())
     """The children that are in reach, and have refused bytes, as a full disk does. They may hold the first of several
     changes, or a part of one. They are told so together with the blame."""
@@ -191,8 +189,8 @@ class Transaction:
         if not self.announced and not (yield from self._begin_step_by_step()):
             return False
         if self._returned and (returned := (self._returned & self.live) - self.stand_ins):
-            yield from look_at_returned(self, returned, self._made_whole)
-            silent = returned & self._lacking_bytes & self.live - self._incomplete
+            yield from look_at_returned(self, returned, self._incomplete)
+            silent = (returned & self._lacking_bytes & self.live).difference(self._incomplete)
             if silent and self.kind is Kind.DATA and self.good & self.live:
                 yield from self._have_say_incomplete(silent)
         if not self._may_go_on():
@@ -387,8 +385,7 @@ class Transaction:
             self.stand_ins = record.stand_ins if not self._asked else self.stand_ins & record.stand_ins
             self._asked = True
         if any(record.incomplete) and child not in record.stand_ins:
-            self._incomplete |= {child}
-            self._made_whole |= {child} if record.was_made_whole else NOBODY
+            self._incomplete = {**self._incomplete, child: record}
             lacks.append((child, record.incomplete))
         for other, counters in lacks:
             if any(counters):

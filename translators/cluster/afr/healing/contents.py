@@ -34,6 +34,7 @@ from volgraph.graph.lazy_attrs import define
 from volgraph.graph.missed import Stood
 
 from ..changelog import Kind
+from ..on_record import is_as_left
 from ..verdict import Copy, Direction, best_file
 from .comparing import BLOCK_BYTES, compare_bytes, device, in_groups, targets, xattrs_to_share
 from .edits import copies_that_count, was_on_all_copies
@@ -167,11 +168,7 @@ async def _changed_by_hand(healing: Healing, source: int, sinks: Collection[int]
     edited, equal = list[int](), set[int]()
     for child in sorted(sinks):
         files = {each: healing.copies[each].iatt for each in (source, child)}
-        if healing.copies[child].record.was_made_whole:
-            changed = healing.was_written_since_made(child, source) and not (child in stood and stood[child].is_ours)
-        else:
-            changed = child in stood and not await healing.afr.clocks.is_still(child, files[child], stood[child])
-        if changed:
+        if not await is_as_left(healing.afr, child, healing.copies[child], stood.get(child)):
             compared = await compare_bytes(healing.afr, healing.call, files)
             if compared.alike:
                 equal.add(child)

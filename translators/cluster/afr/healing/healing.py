@@ -43,7 +43,7 @@ from volgraph.graph.missed import MISSED_KEY, Missed, Stood, copy_tag, ours, pac
 from volgraph.graph.stamps import stamped
 from volgraph.translators.cluster.synced_root import NEVER_SYNCED
 
-from ..changelog import ZEROS, Kind, Record, about, added, one_change, one_miss, packed, taken_back
+from ..changelog import NONE, ZEROS, Kind, Record, about, added, one_change, one_miss, packed, taken_back
 from ..locks.child_locks import EntryLock, InodeLock, Lock
 from ..locks.held import held
 from ..on_record import LONG, OnRecord, forget, forget_list, missed_by_copies, told_again
@@ -249,13 +249,6 @@ class Healing:
     async def place_on(self, child: int) -> Loc:
         """A name of the object on one child. ENOENT: it has none there."""
         return await self.run.whereabouts.find(self.child(child), self.call, self.gfid)
-
-    def was_written_since_made(self, child: int, source: int) -> bool:
-        """Has a person written a copy that a killed heal has made whole? The heal gave it the time of its source, and
-        then its name. So an edit shows by a later time than the source's. If the source was written since, too, it
-        shows by an mtime that is the ctime. Where either misleads, a version is kept needlessly."""
-        copy = self.copies[child].iatt
-        return copy.mtime_ns > self.copies[source].iatt.mtime_ns or copy.mtime_ns == copy.ctime_ns
 
     def chosen(self, versions: Mapping[int, Iatt], groups: Sequence[frozenset[int]]) -> frozenset[int]:
         """The copies that the policy chooses. Undecided: there is no policy, or it cannot tell.
@@ -539,7 +532,7 @@ class Healing:
             keys = self.afr.copies.keys
             marks = {keys.pending[other]: about(record.pending[other], kind) for other in good}
             marks |= {key: about(counters, kind) for key, counters in record.dirty_marks(keys).items()}
-            marks[keys.incomplete] = about(record.incomplete, kind)
+            marks[keys.incomplete] = record.incomplete if kind is Kind.DATA else NONE
             values = {key: taken_back(counters) for key, counters in marks.items() if any(counters)}
             values |= keys.owed([other for other in sorted(behind) if not record.pending[other][kind]], [kind])
             if values:

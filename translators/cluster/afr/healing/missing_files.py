@@ -31,7 +31,7 @@ from volgraph.graph.lazy_attrs import define, frozen
 from volgraph.graph.stamps import Stamp, stamped
 from volgraph.graph.whole_files import WholeFile
 
-from ..changelog import MADE_WHOLE, NONE, Kind, Record, packed
+from ..changelog import COUNTERS, NONE, Record, made_whole
 from ..replica_set import ReplicaSet
 from ..verdict import Copy
 from .healing import Healing, Run
@@ -120,14 +120,14 @@ class MissingFiles(Batch):
         source = healing.copies[min(need.sources)].iatt
         for sink in sinks:
             nothing = [NONE] * len(self.afr.copies.keys.pending)
-            healing.found[sink] = Copy(source, Record(nothing, incomplete=(MADE_WHOLE, 0, 0)))
+            healing.found[sink] = Copy(source, Record(nothing, incomplete=made_whole(source)))
         healing.blamed |= sinks
         return True
 
     def _make_whole(self, file: SmallFile, to: Answers[Any]) -> None:
         need, source = file.need, file.healing.copies[min(file.need.sources)].iatt
         new = WholeFile(need.data or b"", source.uid, source.gid, source.atime_ns, source.mtime_ns)
-        mark = {self.afr.copies.keys.incomplete: packed(Kind.DATA, MADE_WHOLE)}
+        mark = {self.afr.copies.keys.incomplete: COUNTERS.pack(*made_whole(source))}
         xattrs = {"gfid-req": source.gfid, **mark, **new.xdata}
         place = self._missing[source.gfid].place
         for child, own in sorted(need.xattrs.items()):

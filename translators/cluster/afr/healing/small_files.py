@@ -41,7 +41,7 @@ from volgraph.translators.cluster.synced_root import NEVER_SYNCED
 from ..changelog import ZEROS, Kind, packed, taken_back, unpacked
 from ..locks.child_locks import InodeLock
 from ..locks.held import given
-from ..on_record import NO_RECORD
+from ..on_record import NO_RECORD, is_as_left
 from ..replica_set import ReplicaSet
 from .contents import wrote_all
 from .healing import Healing, Run
@@ -256,13 +256,9 @@ class Batch:
         pages = [answer.value.values.get(MISSED_KEY) for answer in file.answers if answer.value is not None]
         entries = [entry for page in pages for entry in unpack(page) if not entry.name]
         for child in self._with_old_bytes(file):
-            if file.healing.copies[child].record.was_made_whole:
-                if file.healing.was_written_since_made(child, min(file.need.sources)):
-                    return False
-                continue
             known = (copy_tag(self.afr.copies.keys.pending[child]), EVERY_COPY)
             stood = sorted((entry.stood for entry in entries if entry.copy in known), key=lambda each: not each.is_ours)
-            if stood and not await self.afr.clocks.is_still(child, file.healing.copies[child].iatt, stood[0]):
+            if not await is_as_left(self.afr, child, file.healing.copies[child], stood[0] if stood else None):
                 return False
         return await name_it_lacks(file.healing, min(file.need.sources), file.need.to_write) is None
 
