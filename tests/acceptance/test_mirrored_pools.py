@@ -99,6 +99,16 @@ def test_each_file_is_named_that_goes_back_in_time_with_a_lost_disk(caplog: pyte
     assert read_all() == {name: b"first" if name in lost else b"the second" for name in NAMES}
 
 
+def test_a_missed_chmod_takes_no_file_back_in_time(caplog: pytest.LogCaptureFixture) -> None:
+    with away("n1"), volgraph.open_sync("p.vol") as vol:
+        for name in NAMES:
+            vol.chmod(name, 0o600)
+    replace("c")
+    assert main(["heal", "--accept", "c", "p.vol"]) == 0
+    assert "goes back in time" not in caplog.text
+    assert set(read_all().values()) == {b"first"}
+
+
 def test_nothing_goes_back_in_time_if_the_other_pool_has_missed_nothing(caplog: pytest.LogCaptureFixture) -> None:
     with away("n1"):
         write_all(b"the second")

@@ -11,10 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-import anyio.lowlevel
-
-from volgraph.graph import ROOT_GFID, Gfid, Graph, Loc, State, Translator, XattropKind, children_first
-from volgraph.graph.whole_listing import entries_of
+from volgraph.graph import Gfid, Graph, Iatt, Loc, State, children_first
 
 from .reports import mirrors_up
 
@@ -30,7 +27,7 @@ async def make_way_for_copies(graph: Graph, look: bool) -> list[Unify]:
     for afr, pool, others in _mirrored_pools(graph):
         if look or pool.members.may_have_lost:
             with suppress(OSError):  # a disk is away, which may have the files
-                await pool.discard_lost(partial(_any_has, afr, others))
+                await pool.discard_lost(partial(_spares, afr, others))
             if pool.members.may_have_lost:
                 lacking.append(pool)
     return lacking
@@ -39,23 +36,12 @@ async def make_way_for_copies(graph: Graph, look: bool) -> list[Unify]:
 async def drop_old_blame(graph: Graph, name: str) -> None:
     """Before an old disk of such a pool is accepted. What its files say of the other copies was true long ago: a heal
     that believed it would overwrite the present versions. Without it, files that differ are conflicts."""
-    from volgraph.translators.cluster.afr.changelog import Record, taken_back
+    from volgraph.translators.cluster.afr.children.old_blame import take_back_blame
     from volgraph.translators.cluster.unify.known_disks import ANOTHER_DISK, OLDER_DISK
 
     for afr, pool, _ in _mirrored_pools(graph):
-        if pool.members.kept_out.get(name) not in (ANOTHER_DISK, OLDER_DISK):
-            continue
-        disk, keys, directories = pool.members.by_name[name], afr.copies.keys, [ROOT_GFID]
-        call = afr.copies.own_call()
-        while directories:
-            await anyio.lowlevel.checkpoint()  # else other tasks would not run while a brick answers at once
-            for entry in await entries_of(disk, call.with_xdata(dict(keys.asked)), directories.pop(), True):
-                if entry.iatt is not None and entry.iatt.is_dir:
-                    directories.append(entry.iatt.gfid)
-                elif entry.iatt is not None:
-                    counted = zip(keys.pending, Record.read(keys, entry.xdata).pending, strict=False)
-                    if values := {key: taken_back(counters) for key, counters in counted if any(counters)}:
-                        await disk.xattrop(call, Loc(entry.iatt.gfid), XattropKind.ADD_ARRAY, values)
+        if pool.members.kept_out.get(name) in (ANOTHER_DISK, OLDER_DISK):
+            await take_back_blame(afr.copies, pool.members.by_name[name])
 
 
 def mirrors_pools(graph: Graph) -> bool:
@@ -65,21 +51,22 @@ def mirrors_pools(graph: Graph) -> bool:
     return any(isinstance(node, Unify) for afr in graph.find(Afr) for node in children_first(afr))
 
 
-def _mirrored_pools(graph: Graph) -> Iterator[tuple[Afr, Unify, list[Translator]]]:
+def _mirrored_pools(graph: Graph) -> Iterator[tuple[Afr, Unify, list[int]]]:
     """Each pool below a mirror, with the other copies that take part."""
     from volgraph.translators.cluster.unify import Unify
 
     for afr in mirrors_up(graph):
-        copies = [afr.children[number] for number in sorted(afr.copies.up)]
-        for copy in copies:
-            for node in children_first(copy):
+        up = sorted(afr.copies.up)
+        for copy in up:
+            for node in children_first(afr.children[copy]):
                 if isinstance(node, Unify) and node.state is State.UP:
-                    yield afr, node, [other for other in copies if other is not copy]
+                    yield afr, node, [other for other in up if other != copy]
 
 
-async def _any_has(afr: Afr, copies: Sequence[Translator], gfid: Gfid, loc: Loc) -> bool:
+async def _spares(afr: Afr, copies: Sequence[int], gfid: Gfid, loc: Loc) -> dict[str, Iatt]:
+    found = dict[str, Iatt]()
     for copy in copies:
         with suppress(OSError):
-            if (await copy.lookup(afr.copies.own_call(), loc)).iatt.gfid == gfid:
-                return True
-    return False
+            if (iatt := (await afr.children[copy].lookup(afr.copies.own_call(), loc)).iatt).gfid == gfid:
+                found[afr.copies.keys.pending[copy]] = iatt
+    return found

@@ -11,7 +11,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from time import localtime, strftime
 
@@ -24,6 +24,7 @@ from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.whole_listing import entries_of
 
 from ..file_names import is_kept_version
+from ..remembered import Remembered
 from . import directory_heal
 from .adopting import adopt_copy, adopt_directory, adopt_file, holder_of_original, present_ones_first
 from .blame import remembered
@@ -52,6 +53,8 @@ WALKS_MAX = 4
 """A walk is repeated after it has moved directories, but not for ever: programs may keep renaming them."""
 FOUND_ONCE = ("adopted", "empty")
 """The findings that a second walk does not make again."""
+Spares = Callable[[Gfid, Loc], Awaitable[Mapping[str, Iatt]]]
+"""Finds the copies that a mirror above has of a lost file, by the keys under which they are blamed."""
 
 
 @frozen
@@ -82,9 +85,9 @@ class LookingOver:
     """Remove the names of lost files, as a person has decided."""
     has_too_few: Callable[[Translator, bytes], bool] | None = None
     """Has a file of this name fewer copies on this child than a new one would get?"""
-    is_spare: Callable[[Gfid, Loc], Awaitable[bool]] | None = None
-    """With `discard`: only the names of those lost files are removed of which this says so. The caller has yet to bring
-    them back, so the volume goes on saying that files may be lost."""
+    spares: Spares | None = None
+    """With `discard`: only the names of those lost files are removed of which this finds a copy. The caller has yet to
+    bring them back, so the volume goes on saying that files may be lost."""
     found: list[Finding] = attrs.field(factory=list)
     _missing: dict[Gfid, list[tuple[Loc, bytes, Label | None]]] = attrs.field(factory=dict)
     """Files that no child has under their name, with these names and their paths."""
@@ -155,7 +158,7 @@ class LookingOver:
         """For `status`: what this walk has found, or has found to be over."""
         members = self.members
         all_here = not members.children_away and not any(map(why_maybe_old, members.children))
-        is_complete = self.change and self.below == b"/" and all_here and self.is_spare is None
+        is_complete = self.change and self.below == b"/" and all_here and self.spares is None
         kinds = {each.kind for each in self.found}
         if self._too_few:
             self._report("few", self.below, note=f"{self._too_few:,}")
@@ -449,12 +452,13 @@ class LookingOver:
                         with suppress(OSError):
                             await note_lost(self.members)
                     may_go = self.discard and self._is_wanted(path)
-                    if not may_go or (self.is_spare is not None and not await self.is_spare(gfid, loc)):
+                    spares = await self.spares(gfid, loc) if may_go and self.spares is not None else {}
+                    if not may_go or (self.spares is not None and not spares):
                         self._report("lost", path, note=note)
                         continue
                     try:
-                        if self.is_spare is not None:
-                            await self._warn_if_newest(loc, path)
+                        if spares:
+                            await self._warn_if_newest(loc, path, spares)
                         if await self._discard(gfid, loc):
                             self._report("discarded", path, note=note)
                     except OSError as error:
@@ -491,12 +495,13 @@ class LookingOver:
         found = await read_settled(self.members, lambda: find(self.members, self.members.own_call(), loc))
         return found.gfid == gfid and found.is_lost
 
-    async def _warn_if_newest(self, loc: Loc, path: bytes) -> None:
+    async def _warn_if_newest(self, loc: Loc, path: bytes, spares: Mapping[str, Iatt]) -> None:
         """Before a lost file makes way for that of another copy, which may have missed its last changes."""
         members = self.members
         found = await read_settled(members, lambda: find(members, members.own_call(), loc))
-        if found.label is not None and await remembered(members, found):
-            where = f"its newest version ({_version(found.label)}) was on a lost disk of {members.name} alone"
+        known = await remembered(members, found)
+        if known is not None and all(known.is_newer_than(*each) for each in spares.items()):
+            where = f"its newest version ({_version(known)}) was on a lost disk of {members.name} alone"
             log.warning("%s goes back in time: %s", os.fsdecode(path), where)
 
     async def _discard(self, gfid: Gfid, loc: Loc) -> bool:
@@ -528,7 +533,7 @@ def _is_older(file: Iatt, label: Label) -> bool:
     return label.mtime_ns - file.mtime_ns > (0 if file.size != label.size else CLOCKS_DIFFER_NS)
 
 
-def _version(file: Iatt | Label) -> str:
+def _version(file: Iatt | Label | Remembered) -> str:
     try:
         when = strftime(" of %Y-%m-%d %H:%M:%S", localtime(file.mtime_ns // 10**9))
     except (OverflowError, OSError):

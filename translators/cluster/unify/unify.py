@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar, TypeVar
@@ -60,7 +60,7 @@ from .holders import Found, asks_for_truth, find, iatt_for
 from .intents import Unsettled
 from .known_disks import accept, forget, known_names, next_step, note_too_few_copies
 from .looking import look_at_disks
-from .looking_over import Finding, LookingOver
+from .looking_over import Finding, LookingOver, Spares
 from .members import Members
 from .milestones import pass_milestone, pass_milestones
 from .missed import place_of_record
@@ -310,9 +310,9 @@ class Unify(OnePlace):
         await look_at_disks(self.members)
         self.members.require_every_disk()
 
-    async def discard_lost(self, is_spare: Callable[[Gfid, Loc], Awaitable[bool]]) -> None:
+    async def discard_lost(self, spares: Spares) -> None:
         """Remove the names of those lost files that the caller has elsewhere. ENOTCONN: a disk is away."""
-        await self.tasks.start(LookingOver(self.members, discard=True, is_spare=is_spare).run())
+        await self.tasks.start(LookingOver(self.members, discard=True, spares=spares).run())
 
     async def has_entered(self, gfid: Gfid) -> bool:
         """Does the namespace know this object? If only a child has it, nobody sees it."""

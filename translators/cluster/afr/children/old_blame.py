@@ -1,0 +1,25 @@
+"""The blame on an old disk that is only a part of a copy, such as one disk of a cluster/unify."""
+
+from __future__ import annotations
+
+import anyio.lowlevel
+
+from volgraph.graph import ROOT_GFID, Loc, Translator, XattropKind
+from volgraph.graph.whole_listing import entries_of
+
+from ..changelog import Record, taken_back
+from ..copies import Copies
+
+
+async def take_back_blame(copies: Copies, disk: Translator) -> None:
+    """Afterwards no file on this disk blames any copy."""
+    keys, call, directories = copies.keys, copies.own_call(), [ROOT_GFID]
+    while directories:
+        await anyio.lowlevel.checkpoint()  # else other tasks would not run while a brick answers at once
+        for entry in await entries_of(disk, call.with_xdata(dict(keys.asked)), directories.pop(), True):
+            if entry.iatt is not None and entry.iatt.is_dir:
+                directories.append(entry.iatt.gfid)
+            elif entry.iatt is not None:
+                counted = zip(keys.pending, Record.read(keys, entry.xdata).pending, strict=False)
+                if values := {key: taken_back(counters) for key, counters in counted if any(counters)}:
+                    await disk.xattrop(call, Loc(entry.iatt.gfid), XattropKind.ADD_ARRAY, values)
