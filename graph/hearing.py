@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from .fops import FOPS, FopKind
 from .futures import ReadyReply, ReplyFuture
+from .missed import MISSED_KEY
 from .translator import ChangesWanted, ObjectsChanged, Translator
 from .types import NULL_GFID, Fd, Loc
 
@@ -19,13 +20,15 @@ R = TypeVar("R")
 KINDS = (FopKind.DATA, FopKind.METADATA, FopKind.ENTRY)
 CHANGING = frozenset(name for name, kind in FOPS.items() if kind in KINDS) - {"fsync", "xattrop", "fxattrop"}
 """The fops that change what applications see."""
+BLAMING = frozenset(("xattrop", "fxattrop"))
+"""These do so if they say that a copy has missed a change: a reader may have taken its old bytes until then."""
 
 
 def hear_changes(node: Translator, heard: Callable[[ObjectsChanged], None], client: str = "") -> None:
     """From now on, call `heard` with each change of the volume, but for those of this `client`."""
     if not node.hearers:
-        for name in CHANGING:
-            node.__dict__[name] = _telling(node, getattr(node, name))
+        for name in CHANGING | BLAMING:
+            node.__dict__[name] = _telling(node, getattr(node, name), name in BLAMING)
     node.hearers[heard] = client
     node.notify(ChangesWanted(node))
 
@@ -33,17 +36,19 @@ def hear_changes(node: Translator, heard: Callable[[ObjectsChanged], None], clie
 def hear_no_more(node: Translator, heard: Callable[[ObjectsChanged], None]) -> None:
     del node.hearers[heard]
     if not node.hearers:
-        for name in CHANGING:
+        for name in CHANGING | BLAMING:
             node.__dict__[name] = node.__dict__[name].__wrapped__
 
 
-def _telling(node: Translator, fop: Callable[..., Awaitable[R]]) -> Callable[..., Awaitable[R]]:
+def _telling(node: Translator, fop: Callable[..., Awaitable[R]], only_blame: bool) -> Callable[..., Awaitable[R]]:
     hearers = node.hearers
 
     def telling(call: Any, *args: Any, **kwargs: Any) -> Awaitable[R]:
         if call.client and len(hearers) == 1 and not node.parents and call.client in hearers.values():
             return fop(call, *args, **kwargs)  # no other client is there to hear of it
         answer = fop(call, *args, **kwargs)
+        if only_blame and call.asked(MISSED_KEY) is None:
+            return answer
         if isinstance(answer, ReadyReply):
             _tell(node, call.client, args)
         elif isinstance(answer, ReplyFuture):

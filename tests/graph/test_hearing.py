@@ -5,8 +5,9 @@ import os
 import pytest
 
 from volgraph import Graph, Translator
-from volgraph.graph import ROOT_GFID, Call, Fd, Loc, NewAttributes, ObjectsChanged
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Loc, NewAttributes, ObjectsChanged, XattropKind
 from volgraph.graph.hearing import hear_changes, hear_no_more
+from volgraph.graph.missed import MISSED_KEY, NOTHING, Missed, copy_tag, pack
 from volgraph.translators import Afr, Memory, ReadOnly, Unify
 
 
@@ -64,3 +65,16 @@ async def test_what_a_node_below_tells_reaches_the_top(top: object) -> None:
         below = graph.node("a")
         below.rise(ObjectsChanged(below, ((ROOT_GFID, b"f"),)))
         assert [event.objects for event in heard] == [((ROOT_GFID, b"f"),)]
+
+
+@pytest.mark.anyio
+async def test_of_all_xattrops_those_are_told_by_which_a_copy_is_said_to_have_missed_a_change() -> None:
+    async with Graph(brick := Memory("brick")):
+        heard: list[ObjectsChanged] = []
+        hear_changes(brick, heard.append)
+        values = {"trusted.afr.b": bytes(11) + b"\1"}
+        await brick.xattrop(Call(), ROOT_LOC, XattropKind.ADD_ARRAY, values)
+        assert not heard
+        blaming = Call().with_xdata({MISSED_KEY: pack([Missed(b"f", copy_tag("trusted.afr.b"), NOTHING)])})
+        await brick.xattrop(blaming, ROOT_LOC, XattropKind.ADD_ARRAY, values)
+        assert [event.objects for event in heard] == [((ROOT_LOC.gfid, b""),)]

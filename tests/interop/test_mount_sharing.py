@@ -205,6 +205,28 @@ def test_a_machine_that_caches_for_long_is_told_of_changes(two_machines: tuple[P
     wait_until(lambda: not (one / "e/f").exists(), "the file is gone")
 
 
+def test_a_directory_that_the_other_machine_has_moved_can_be_moved_on(two_machines: tuple[Path, Path]) -> None:
+    one, two = two_machines
+    for name in ("inbox/job", "work", "done"):
+        (two / name).mkdir(parents=True)
+    (two / "inbox/job/f").write_text("text")
+    assert (one / "inbox/job/f").read_text() == "text"
+    (two / "inbox/job").rename(two / "work/job")
+    (one / "work/job").rename(one / "done/job")
+    assert (two / "done/job/f").read_text() == "text"
+
+
+def test_a_program_that_gets_a_lock_reads_what_the_last_holder_wrote(two_machines: tuple[Path, Path]) -> None:
+    one, two = two_machines
+    (two / "ledger").write_bytes(b"---")
+    with (one / "ledger").open("r+b", buffering=0) as here, (two / "ledger").open("r+b", buffering=0) as there:
+        for number in range(100):
+            os.pwrite(there.fileno(), b"%03d" % number, 0)
+            fcntl.lockf(here, fcntl.LOCK_EX)
+            assert os.pread(here.fileno(), 9, 0) == b"%03d" % number
+            fcntl.lockf(here, fcntl.LOCK_UN)
+
+
 def test_bricks_of_glusterfs_tell_of_changes(tmp_path: Path) -> None:
     need_fuse()
     with Gluster(tmp_path) as gluster:

@@ -42,6 +42,7 @@ from .served_fds import ServedFds
 from .served_files import make_file
 from .served_status import attached, tell_status
 from .served_ways import served_along
+from .told_changes import ToldChanges
 from .wire import dicts, rpc
 from .wire.chain import CHAIN
 from .wire.listing import DOTS
@@ -76,6 +77,7 @@ class Serving:
     reply_bytes_max: int
     resume: Callable[[], None]
     process: Peer | None = None
+    told_changes: ToldChanges | None = attrs.field(init=False, default=None)
     client_gone: bool = attrs.field(init=False, default=False)
     outstanding: int = attrs.field(init=False, default=0)
     bytes_held: int = attrs.field(init=False, default=0)
@@ -94,6 +96,8 @@ class Serving:
         """The client is gone: release its locks and fds. Calls under way go on, but their replies go nowhere."""
         self.client_gone = True
         attached[self.volume].pop(self.client, None)
+        if self.told_changes is not None:
+            self.told_changes.end()
         self.volume.disconnect(self.client)
         self.fds.release_all()
 
@@ -231,6 +235,8 @@ class Serving:
                 self.volume.release(args[-1])
             self._fail(xid, procedure, error)
             return
+        if self.told_changes is not None and procedure.fop == "lk":
+            self.told_changes.tell_now()
         if procedure.reads:
             self.send((rpc.reply(xid, len(body) + len(answer.data)), body, answer.data))
         else:

@@ -86,7 +86,6 @@ class Session:
         self.client = f"{server.name}/{number}/{connection.peer}"
         """The owner of this connection's locks. No later connection gets the same name."""
         self.serving: Serving | None = None
-        self.told_changes: ToldChanges | None = None
         self.ended = False
         self._records = Records(UNATTACHED_BYTES_MAX)
         self._waiting: deque[Buffer] = deque()
@@ -222,7 +221,7 @@ class Session:
             case (rpc.HANDSHAKE_PROGRAM, handshake.SET_LK_VERSION):
                 self._reply(header.xid, handshake.lk_version_reply())
             case (rpc.HANDSHAKE_PROGRAM, handshake.TELL_CHANGES) if self.serving is not None:
-                self._tell_changes(self.serving.volume)
+                self._tell_changes(self.serving)
                 self._reply(header.xid, handshake.PONG)
             case (_, 0):
                 self._reply(header.xid, RESULT.pack(0, 0) + dicts.NULL_DICT)
@@ -263,15 +262,15 @@ class Session:
         }
         self._reply(xid, handshake.setvolume_reply(0, 0, answer))
 
-    def _tell_changes(self, volume: Translator) -> None:
+    def _tell_changes(self, serving: Serving) -> None:
         """From now on, tell the client what others change."""
-        if self.told_changes is None:
+        if serving.told_changes is None:
 
             def send(objects: Sequence[tuple[Gfid, bytes]]) -> None:
                 self._call_back(handshake.OBJECTS_CHANGED, handshake.objects_changed(objects))
 
-            server = self._server
-            self.told_changes = ToldChanges(volume, self.client, self.connection, server.seams, server.tasks, send)
+            server, volume = self._server, serving.volume
+            serving.told_changes = ToldChanges(volume, self.client, self.connection, server.seams, server.tasks, send)
 
     def _hand_out_spec(self, xid: int, key: str) -> None:
         try:
@@ -346,8 +345,6 @@ class Session:
         else:
             self.connection.close()
         self._server.session_ended(self)
-        if self.told_changes is not None:
-            self.told_changes.end()
         if self.serving is not None:
             self.serving.end()
 

@@ -51,12 +51,17 @@ class ToldChanges:
             self._telling = True
             self.tasks.start_daemon(self._tell())
 
+    def tell_now(self) -> None:
+        """Also before a program is granted a lock: it must not read what was there before the last holder wrote."""
+        if self._waiting or self._any:
+            objects = [] if self._any else list(self._waiting)
+            self._waiting.clear()
+            self._any = False
+            self.send(objects)
+
     async def _tell(self) -> None:
         while (self._waiting or self._any) and not self._ended:
             if self.connection.unsent < UNSENT_BYTES_MAX:
-                objects = [] if self._any else list(self._waiting)
-                self._waiting.clear()
-                self._any = False
-                self.send(objects)
+                self.tell_now()
             await self.seams.clock.sleep(PAUSE_SECONDS)
         self._telling = False

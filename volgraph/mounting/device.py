@@ -51,6 +51,10 @@ NAME_AT = {
     Request.RENAME2: kernel.RENAME2.size,
 }
 """Where the name stands in requests about a name in a directory."""
+DESCRIBING = frozenset(
+    (Request.LOOKUP, Request.GETATTR, Request.SETATTR, Request.READDIRPLUS, Request.GETXATTR, Request.LINK)
+) | {Request.CREATE, Request.MKNOD, Request.MKDIR, Request.SYMLINK}
+"""The requests whose answers are cached: names and attributes."""
 REQUESTS_AT_ONCE = 64
 SECONDS_AT_ONCE = 0.0005
 """How many requests are answered, and for how long, before other tasks get their turn."""
@@ -199,8 +203,10 @@ class Device:
             task = asyncio.current_task()
             assert task is not None
             self._waiting[unique] = task
+        session = self.session
+        if kind in DESCRIBING:
+            session.describing.add(unique)
         try:
-            session = self.session
             answer = await self._answering[kind](session.callers.of(*who), session.nodes[number], body)
         except OSError as error:
             if isinstance(error, CopiesDiffer):
@@ -217,6 +223,8 @@ class Device:
                 self._send_fault(kind, unique, error)
         finally:
             self._waiting.pop(unique, None)
+            session.describing.discard(unique)
+            session.overtaken.discard(unique)
 
     def _send_fault(self, kind: int, unique: int, bug: Exception) -> None:
         log.error("%s: %s", Request(kind).name, fault_in_words(bug), exc_info=bug)

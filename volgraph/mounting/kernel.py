@@ -282,8 +282,8 @@ def outdated(number: int) -> bytes:
     return ANSWER.pack(ANSWER.size + OUTDATED.size, INODE_OUTDATED, 0) + OUTDATED.pack(number, 0, 0)
 
 
-def outdated_name(directory: int, name: bytes) -> bytes:
-    body = OUTDATED_NAME.pack(directory, len(name), ASK_AGAIN) + name + b"\0"
+def outdated_name(directory: int, name: bytes, flags: int = ASK_AGAIN) -> bytes:
+    body = OUTDATED_NAME.pack(directory, len(name), flags) + name + b"\0"
     return ANSWER.pack(ANSWER.size + len(body), NAME_OUTDATED, 0) + body
 
 

@@ -63,6 +63,8 @@ class Locks:
             self._held.given_back(call.client, call.lk_owner, file.fd.gfid, flock)
         else:
             self._held.taken(call, call.lk_owner, file.fd, flock)
+            if self.session.outdated is not None:  # the program is about to read what the last holder has written
+                await self.session.outdated.all_told()
 
     async def _withdraw(self, call: Call, file: OpenFile, flock: Flock) -> None:
         """Unlock twice. The first unlock releases a lock that was granted meanwhile, or an earlier one that overlaps.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 
-from volgraph.graph import Call, Fd, Iatt, Loc, fail
+from volgraph.graph import Call, Fd, Gfid, Iatt, Loc, fail
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.translator import NO_OBJECT
 
@@ -36,7 +36,19 @@ class Names:
         if iatt is NO_OBJECT:
             self.session.nodes.gone(node, name)
             raise fail(errno.ENOENT, name)
+        if iatt.is_dir:
+            await self._leave_old_place(iatt.gfid, node)
         return self.session.found(iatt, node, name)
+
+    async def _leave_old_place(self, gfid: Gfid, parent: Node) -> None:
+        """Another client may have moved a directory here. During a rename the kernel cannot move what it has cached
+        from one directory to another, and says ESTALE."""
+        known, outdated = self.session.nodes.known(gfid), self.session.outdated
+        if known is not None and outdated is not None:
+            for place in known.places:
+                if place[0] != parent.number:
+                    self.session.nodes.leave(place)
+                    await outdated.drop_name(place)
 
     async def _looked_up(self, caller: Caller, loc: Loc) -> Iatt:
         return (await self.session.top.lookup(self._making(caller), loc)).iatt

@@ -150,7 +150,7 @@ class Nodes:
         seen = self._seen.get(place)
         if seen is not node:
             if seen is not None:
-                self._leave(place)
+                self.leave(place)
             self._seen[place] = node
             node.places += (place,)
         return node
@@ -165,22 +165,21 @@ class Nodes:
 
     def gone(self, parent: Node, name: bytes) -> None:
         """There is nothing at this name any more."""
-        if (parent.number, name) in self._seen:
-            self._leave((parent.number, name))
+        self.leave((parent.number, name))
 
     def moved(self, old_parent: Node, old: bytes, new_parent: Node, new: bytes) -> None:
         node = self._seen.get((old_parent.number, old))
         if node is None or node is self._seen.get((new_parent.number, new)):
             return  # two names of one file: a rename leaves both
-        self._leave((old_parent.number, old))
+        self.leave((old_parent.number, old))
         self.gone(new_parent, new)
         place = new_parent.number, new
         self._seen[place] = node
         node.places += (place,)
 
-    def _leave(self, place: Place) -> None:
-        node = self._seen.pop(place)
-        node.places = tuple(each for each in node.places if each != place)
+    def leave(self, place: Place) -> None:
+        if (node := self._seen.pop(place, None)) is not None:
+            node.places = tuple(each for each in node.places if each != place)
 
     def forgotten(self, number: int, lookups: int) -> None:
         node = self._by_number.get(number)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from typing import Protocol
 
 import attrs
 
@@ -13,7 +14,16 @@ from volgraph.graph.translator import NO_OBJECT
 from ..shell_words import SpecWords
 from . import kernel
 from .callers import Caller, Callers
-from .nodes import Node, Nodes, OpenFile
+from .nodes import Node, Nodes, OpenFile, Place
+
+NOT_CACHED = kernel.Answers(0)
+
+
+class Telling(Protocol):
+    """What requests use of `Outdated`."""
+
+    async def all_told(self) -> None: ...
+    async def drop_name(self, place: Place) -> None: ...
 
 
 @define(eq=False)
@@ -26,18 +36,28 @@ class Session:
     spec: SpecWords = SpecWords("SPEC")
     nodes: Nodes = attrs.field(init=False)
     callers: Callers = attrs.field(init=False)
-    answers: kernel.Answers = attrs.field(init=False)
+    outdated: Telling | None = attrs.field(init=False, default=None)
+    describing: set[int] = attrs.field(init=False, factory=set)
+    """The requests under way whose answers have attributes, by their numbers."""
+    overtaken: set[int] = attrs.field(init=False, factory=set)
+    """Those of them that began before the last news of a change. Their answers may be older than the news, and the
+    kernel cannot forget what it does not have yet. So while there are any, it may cache no answer."""
+    _answers: kernel.Answers = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
         random, clock = self.graph.seams.random, self.graph.seams.clock
         client = f"mount-{os.getpid()}-{random.getrandbits(64):016x}"
         self.nodes = Nodes(self.top.forget)
         self.callers = Callers(client, random.getrandbits(64).to_bytes(8, "big"), clock.monotonic)
-        self.answers = kernel.Answers(self.cache)
+        self._answers = kernel.Answers(self.cache)
 
     @property
     def top(self) -> Translator:
         return self.graph.top
+
+    @property
+    def answers(self) -> kernel.Answers:
+        return NOT_CACHED if self.overtaken else self._answers
 
     def glance(self, caller: Caller, parent: Node, name: bytes) -> Iatt | None:
         """What stands at a name, if the volume can tell it at once: attributes, or `NO_OBJECT`."""
@@ -71,7 +91,7 @@ class Session:
     @property
     def cached_until(self) -> float:
         """How long an answer of now may be used."""
-        return self.graph.seams.clock.monotonic() + self.cache
+        return self.graph.seams.clock.monotonic() + (0 if self.overtaken else self.cache)
 
     def opened(self, file: OpenFile, *, direct: bool = False) -> bytes:
         """The answer for an opened file. Without `cache` the kernel reads anew whatever it has kept of the contents.

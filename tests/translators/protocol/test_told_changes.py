@@ -3,9 +3,10 @@
 from uuid import UUID
 
 import anyio
+import pytest
 
 from tests.translators.protocol.simulated import CALL, World, both_backends, client_of, in_a_world, made
-from volgraph.graph import ROOT_GFID, Loc, NewAttributes, ObjectsChanged
+from volgraph.graph import ROOT_GFID, Flock, Loc, LockCommand, LockType, NewAttributes, ObjectsChanged
 from volgraph.graph.hearing import hear_changes
 from volgraph.translators.protocol import told_changes
 from volgraph.translators.protocol.wire import handshake
@@ -71,6 +72,26 @@ def test_many_changes_are_told_in_few_messages_and_too_many_as_any(backend: str)
             world.brick.rise(ObjectsChanged(world.brick, tuple((ROOT_GFID, name) for name in names)))
             await anyio.sleep(1)
             assert [event.objects for event in heard] == [()]
+
+    in_a_world(test, backend)
+
+
+def test_news_does_not_wait_when_a_lock_is_granted(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(told_changes, "PAUSE_SECONDS", 100.0)
+
+    async def test(world: World) -> None:
+        async with world.connected() as (_, client), world.connected("other") as (_, other):
+            heard: list[ObjectsChanged] = []
+            fd = await made(client)
+            hear_changes(client, heard.append)
+            await anyio.sleep(1)
+            for mode in (0o600, 0o640):
+                heard.clear()
+                await other.setattr(CALL, Loc(fd.gfid), NewAttributes(mode=mode))
+                await anyio.sleep(1)
+            assert not heard
+            await client.lk(CALL, fd, LockCommand.SET, Flock(LockType.WRITE))
+            assert [event.objects for event in heard] == [((fd.gfid, b""),)]
 
     in_a_world(test, backend)
 

@@ -62,6 +62,7 @@ children: which children take part
     doing_without        tells the servers which copies this program does not count on, for `status`
     healed_by_others     such a copy, once another program has healed it
     same_brick           two children that reach one disk
+    old_blame            the blame on an old disk that is only a part of a copy
     returning            what a copy that was forgotten may know better
     used_alone           until when two copies had the same
     absences             tells the log who has gone, and who is back

@@ -138,6 +138,9 @@ class Assembly(ReplicaSet):
         if child is None:
             super().notify(event)
         elif isinstance(event, ObjectsChanged):
+            # The client that has changed them may have missed a copy. A cache above would keep its old bytes.
+            for gfid in [gfid for gfid, _ in event.objects] or list(self.copies.inodes):
+                self.copies.ask_again(gfid)
             self.rise(event)
         elif isinstance(event, Contention):
             self._contended(event)
