@@ -17,8 +17,16 @@ LONG_FILES = {
     *("test_afr_milestones", "test_afr_incomplete_files", "test_afr_filling", "test_afr_children_come_and_go"),
     *("test_unify_older_disks", "test_distribute_deaths", "test_readers_beside_writers", "test_two_clients"),
     *("test_posix_io_modes", "test_permissions", "test_fsspec", "test_operating", "test_command_processes"),
+    *("test_trees_of_real_files", "test_names", "test_file_life", "test_no_version_is_lost", "test_missed_record"),
+    *("test_plans_found", "test_like_os", "test_two_programs", "test_command_heal", "test_afr_strict_reads"),
+    *("test_afr_healing", "test_posix_health", "test_shard", "test_lost_children", "test_afr_returning_copy_random"),
 }
 """The files whose tests try one promise on many cases, and take long for it."""
+LATER_FILES = {
+    *("test_benchmarks_run", "test_shrinking", "test_plugin_package", "test_programs", "test_page"),
+    *("test_killed_owners", "test_keep", "test_wire_properties", "test_spec_round_trips"),
+}
+"""The files with few tests, of which each takes seconds."""
 
 
 def by_turns(cases: Iterable[Any], variants: Sequence[Any]) -> list[Any]:
@@ -38,11 +46,13 @@ def one_in(number: int, cases: Iterable[Any]) -> list[Any]:
 
 
 def leave_to_the_rest(items: Iterable[pytest.Item]) -> None:
-    """Of each test in `LONG_FILES`, `make test` runs one case in four, and `make test-rest` the others."""
+    """Of each test in `LONG_FILES`, `make test` runs one case in four, and `make test-rest` the others. That one
+    runs all of `LATER_FILES`, too."""
     seen = Counter[str]()
     for item in items:
-        if item.path.stem in LONG_FILES and not any(map(item.get_closest_marker, ("soak", "interop"))):
-            test = item.nodeid.partition("[")[0]
-            if seen[test] % 4:
-                item.add_marker(pytest.mark.rest)
-            seen[test] += 1
+        if any(map(item.get_closest_marker, ("soak", "interop"))):
+            continue
+        test = item.nodeid.partition("[")[0]
+        if item.path.stem in LATER_FILES or (item.path.stem in LONG_FILES and seen[test] % 4):
+            item.add_marker(pytest.mark.rest)
+        seen[test] += 1
