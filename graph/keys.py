@@ -54,3 +54,8 @@ brick that keeps handles has it."""
 MOVED_BY_HAND_KEY = "trusted.glusterfs.volgraph-moved-by-hand"
 """An extended attribute of a directory that a person has moved on the brick itself: when that was, in nanoseconds since
 1970, as digits. The brick sets it when it first finds the directory at its new place."""
+MOVED_BY_FSCK = -1
+"""In place of that time: fsck has put the directory into `lost+found`. Any other place of it is better."""
+
+NAMELESS_KEY = "volgraph.nameless"
+"""In the xdata of a `link` by root: the file may have lost its last name on the brick itself, but not its handle."""

@@ -150,6 +150,11 @@ class Space:
     namemax: int = 255
     xdata: Xdata | None = None
 
+    @property
+    def room(self) -> int:
+        """How many bytes new files may have: none without inodes. A brick needs up to three for one file."""
+        return 0 if self.files > 0 and self.ffree < 3 else self.bavail * self.frsize
+
 
 @define
 class Locked:

@@ -16,7 +16,7 @@ from volgraph.graph.lazy_attrs import frozen
 from volgraph.graph.translator import ELSEWHERE, IN_SPEC, MAKE_WRITABLE
 
 from .attaching import state_of
-from .next_command import NextCommand, commands_in
+from .next_command import IF_REFUSED, NextCommand, commands_in
 from .shell_words import SpecWords, quoted
 from .status import NOT_USED_YET, READ_ONLY, HealProgress, NodeStatus, missed
 from .status_json import Fields, node_as_json, node_from_json, unreadable
@@ -398,7 +398,8 @@ def _makes_writable(copy: NodeStatus) -> Iterator[NextCommand]:
     for each in with_served(copy):
         if READ_ONLY in each.health and (point := each.way_back.partition(MAKE_WRITABLE)[2]):
             where = ", on its server" if copy.behind is not None else ""
-            yield NextCommand(f"mount -o remount,rw {quoted(point)}", f"makes the disk of {copy.name} writable{where}")
+            does = f"makes the disk of {copy.name} writable{where}{IF_REFUSED}"
+            yield NextCommand(f"mount -o remount,rw {quoted(point)}", does)
 
 
 def _repairs(copy: NodeStatus, spec: SpecWords) -> Iterator[NextCommand]:

@@ -26,6 +26,8 @@ class NextCommand:
 MOUNT = re.compile(r"\(to mount it: mount (.+)\)")
 MOUNTED_WRONG = re.compile(r"\(to mount it right: umount (.+?); then (mount that disk at [^)]+)\)")
 WRITABLE = re.compile(re.escape(MAKE_WRITABLE) + r"([^;)]+)")
+IF_REFUSED = "; if it has errors, unmount it and run fsck, or copy it to a new disk with cp -a"
+"""The kernel makes a disk with errors read-only, and may refuse to take that back."""
 HANGS = re.compile(r"the server on ([^\s)]+) hangs")
 GLUSTER = re.compile(
     r"to (start it|let this client in|allow changes): (gluster volume [a-z]+ [\w-]+ [\w.-]+(?: on| off)?)", re.ASCII
@@ -56,7 +58,7 @@ def commands_in(advice: str, names: Collection[str], spec: SpecWords) -> Iterato
     for point, then in MOUNTED_WRONG.findall(advice):
         yield NextCommand(f"umount {quoted(point)}", f"takes the disk away from the wrong place: then {then}")
     for point in dict.fromkeys(WRITABLE.findall(advice)):
-        yield NextCommand(f"mount -o remount,rw {quoted(point)}", "makes the disk writable")
+        yield NextCommand(f"mount -o remount,rw {quoted(point)}", f"makes the disk writable{IF_REFUSED}")
     for purpose, command in dict.fromkeys(GLUSTER.findall(advice)):
         yield NextCommand(command, GLUSTER_DOES[purpose])
     for host in dict.fromkeys(SERVER.findall(advice)):

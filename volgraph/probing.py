@@ -116,7 +116,7 @@ async def _ask_leaf(leaf: Translator) -> Probe:
         space = await leaf.statfs(Call(), ROOT_LOC)
     except OSError:
         return Probe(latency, suspect, behind=behind)
-    return Probe(latency, suspect, space.blocks * space.frsize, space.bavail * space.frsize, behind)
+    return Probe(latency, suspect, space.blocks * space.frsize, space.room, behind)
 
 
 async def _behind(client: Translator) -> NodeStatus | None:

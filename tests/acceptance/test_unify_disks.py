@@ -211,7 +211,7 @@ def test_new_ext4_disks_make_a_new_volume(tmp_path: Path, with_it: tuple[str, ..
         volume.write_bytes("/f", b"1")
     with volgraph.open_sync(joined(tmp_path)) as volume:
         assert volume.read_bytes("/f") == b"1"
-        assert volume.listdir("/") == (["f", "lost+found"] if "names" in with_it else ["f"])
+        assert volume.listdir("/") == ["f"]
     (tmp_path / "pool.vol").write_text(SPEC)
     for command in (["heal", "--adopt", "pool.vol"], ["drain", "pool.vol", "a"]):
         ran = subprocess.run(

@@ -337,7 +337,7 @@ def test_a_disk_that_can_only_be_read_is_made_writable_before_a_heal() -> None:
     health = judged(mirror(copy("a"), copy("b", behind=disk, misses=2)), SpecWords("m.vol"))
 
     assert typed(health) == ["mount -o remount,rw '/mnt/my disk'", "volgraph heal m.vol"]
-    assert health.commands[0].purpose == "makes the disk of b writable, on its server"
+    assert health.commands[0].purpose.startswith("makes the disk of b writable, on its server; if it has errors")
 
 
 def test_a_copy_that_is_down_as_its_disk_can_only_be_read_names_the_command_that_helps() -> None:

@@ -44,6 +44,7 @@ def found_lines(found: Sequence[Finding], spec: SpecWords, path: str = "/", limi
     if lost:
         names = "its name" if lost == 1 else f"these {lost:,} names"
         remove = spec.command("heal", "--lost", "--discard", path=path if path != "/" else "")
+        yield f"If fsck or a person has removed a file on its disk, the bytes may still be there. At once: {adopt}"
         yield "To restore lost files from a backup, remove their names first: rsync would skip them"
         yield f"If the disk with the contents does not come back, this removes {names}: {remove}"
     if any(each.kind == "stray" for each in found):

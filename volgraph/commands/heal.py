@@ -7,6 +7,7 @@ import errno
 import json
 import math
 import os
+import re
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -30,7 +31,7 @@ from ..healing import (
     with_paths,
     without_self_heal,
 )
-from ..healing.decisions import ONLY_FORMER_DISK
+from ..healing.decisions import ONLY_FORMER_DISK, TAKES_THE_PLACE
 from ..healing.mirrored_pools import mirrors_pools
 from ..health import missing_children, progress_of
 from ..next_command import commands_in
@@ -256,9 +257,14 @@ async def _accepted(
         except OSError as error:
             if error.errno == errno.ENOTCONN and "--forget" in str(error) and (known := await latest(graph)):
                 error.filename = f"{error.filename}; {known}"
+            anyway = words.command("heal", "--accept", args.accept, "--anyway")
             if error.errno == errno.ENODATA and ONLY_FORMER_DISK in str(error):
-                anyway = words.command("heal", "--accept", args.accept, "--anyway")
-                error.add_note(f"Bring that disk back. Only if it is lost for good: {anyway}")
+                error.add_note(f"Bring that disk back. Only if it is lost for good, or was restored: {anyway}")
+            if error.errno == errno.ENODATA and TAKES_THE_PLACE in str(error):
+                error.add_note(
+                    f"If another machine has that copy, leave {args.accept} out of this spec: two machines cannot each"
+                    f" mirror one server. If {args.accept} is to replace it: {anyway}"
+                )
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 error.add_note(f"make some room there first, such as by {words.command('rm', path='/PATH')}")
             raise
@@ -282,6 +288,11 @@ def _what_helps(report: HealReport, away: Sequence[str], words: SpecWords) -> It
         yield f"{', '.join(unwritable)} cannot be written: {words.command('status')} says what helps; then heal again"
     if _has_damage(report):
         yield f"unmount the damaged disk, repair it with fsck, mount it again, and then: {words.command('heal')}"
+    if failing := _that_cannot(report):
+        yield (
+            f"the disk of {', '.join(failing)} is failing (dmesg tells more): replace it once the other copies have all"
+            " files. A file that no copy can read: remove it, or copy it in again from a backup"
+        )
     if full := _that_say(report, errno.ENOSPC, errno.EDQUOT):
         room = words.command("rm", path="/PATH")
         yield f"{', '.join(full)} has no room: make some first, such as by {room}; then heal again"
@@ -292,6 +303,12 @@ def _has_damage(report: HealReport) -> bool:
     from volgraph.translators.cluster.afr.healing.report import DAMAGED_ON
 
     return any(DAMAGED_ON in item.reason for item in report.failed)
+
+
+def _that_cannot(report: HealReport) -> list[str]:
+    """The copies whose disks have failed to read or write the bytes of a file."""
+    said = re.compile(rf"\b(?:not read|not healed|;) on (\S+): {re.escape(os.strerror(errno.EIO))}")
+    return sorted({copy for item in report.failed for copy in said.findall(item.reason)})
 
 
 def _that_say(report: HealReport, *codes: int) -> list[str]:

@@ -25,6 +25,8 @@ PATHS_SHOWN = 3
 ONLY_FORMER_DISK = "would be used without changes that only the former disk of"
 """By these words a command knows the refusal of `accept`. The type of an error is lost on its way from the program that
 has the disks."""
+TAKES_THE_PLACE = "would take the place of the copy"
+"""The same for a new disk under a new name."""
 
 
 def decisions(graph: Graph, rule: str | None, discard: bool = False) -> dict[str, Policy]:
@@ -65,7 +67,8 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
     belongs to another mirror, and its files are not to `join` those of this one. Returns what had to be healed on the
     others first.
 
-    Unless `anyway`, ENODATA if the other copies are known to miss changes that only the former disk has.
+    Unless `anyway`, ENODATA if the other copies are known to miss changes that only the former disk has, or if the only
+    disk of this machine is new, and would take the place of a copy of another name.
     """
     from volgraph.translators import Posix
     from volgraph.translators.cluster.afr import Afr, HealReport
@@ -83,6 +86,7 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
         raise unknown("child", name, {*of_mirrors, *of_unifies}, cluster)
     for afr in () if anyway else above:
         await _require_no_older_copies(graph, afr, name)
+        _require_own_place(afr, name)
     for copy in [child for cluster in (*above, *unifies) for child in cluster.children if child.name == name]:
         for leaf in children_first(copy):
             if isinstance(leaf, Posix):
@@ -111,6 +115,18 @@ async def _require_no_older_copies(graph: Graph, afr: Afr, name: str) -> None:
         older = paths if len(paths) <= PATHS_SHOWN else [*paths[:PATHS_SHOWN], f"{len(paths) - PATHS_SHOWN:,} more"]
     if older:
         raise OSError(errno.ENODATA, f"{name} is not accepted, as {' and '.join(older)} {ONLY_FORMER_DISK} {name} has")
+
+
+def _require_own_place(afr: Afr, name: str) -> None:
+    """ENODATA. A second machine that mirrors its own disk with the same server looks like this. It would throw the disk
+    of the first machine out, and that one would do the same in turn."""
+    from volgraph.translators.cluster.afr.children.identities import UNKNOWN
+
+    names = [child.name for child in afr.children]
+    here = [child.name for child in afr.children if not any(node.remote for node in children_first(child))]
+    former = afr.copies.keys.pending[names.index(name)].removeprefix("trusted.afr.")
+    if here == [name] != [former] and not afr.pending_names and afr.known.reasons.get(name) == UNKNOWN:
+        raise OSError(errno.ENODATA, f"{name} is not accepted, as it {TAKES_THE_PLACE} that was called {former}")
 
 
 def _missing_the_disk(graph: Graph, name: str) -> list[Unify]:

@@ -130,6 +130,5 @@ class Staleness:
 
 async def _free_bytes(brick: Translator) -> int:
     with suppress(OSError):
-        space = await brick.statfs(Call(), ROOT_LOC)
-        return space.bavail * space.frsize
+        return (await brick.statfs(Call(), ROOT_LOC)).room
     return 0

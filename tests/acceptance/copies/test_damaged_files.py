@@ -10,9 +10,12 @@ from typing import Any
 import pytest
 
 import volgraph
+from tests.acceptance.copies.histories import away
 from tests.proofs.power_loss.failing_disk import SickDisk
 from tests.translators.storage.sick import seams_with
+from volgraph.commands.heal import _what_helps
 from volgraph.healing import kept_out
+from volgraph.shell_words import SpecWords
 from volgraph.translators import Afr, Posix
 from volgraph.volume_sync import VolumeSync
 
@@ -267,3 +270,31 @@ def test_an_edit_on_the_disk_outlasts_the_damage(disk: DamagedDisk, a: Path, b: 
     with opened(disk, a, b) as vol:
         vol.heal(verify=True)
         assert {vol.read_bytes(f"/{name}") for name in vol.listdir("/")} == {b"old", b"a person's work"}
+
+
+class BadSector(DamagedDisk):
+    """As Linux does: a read that reaches the sector ends before it, and only the next one fails."""
+
+    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+        if name == "pread" and os.fstat(args[0]).st_ino == self._with_bad_sector and not args[2]:
+            return call(args[0], 2, 0)
+        return super().called(name, call, args, more)
+
+
+def test_a_read_that_ends_before_a_bad_sector_is_no_other_version(a: Path, b: Path) -> None:
+    with opened(disk := BadSector(), a, b) as vol:
+        vol.write_bytes("/f", b"data")
+    disk.spoil_bytes(b / "f")
+    with opened(disk, a, b) as vol:
+        assert [item.reason for item in vol.heal(verify=True).healed] == ["b could not read it: look at that disk"]
+
+
+def test_a_source_that_cannot_be_read_is_named(a: Path, b: Path) -> None:
+    with opened(disk := DamagedDisk(), a, b) as vol:
+        vol.write_bytes("/f", b"old")
+    with away(b), opened(disk, a, b) as vol:
+        vol.write_bytes("/f", bytes(range(256)) * 1000)
+    disk.spoil_bytes(a / "f")
+    with opened(disk, a, b) as vol:
+        (advice,) = _what_helps(vol.heal(), [], SpecWords("v.vol"))
+    assert advice.startswith("the disk of a is failing")

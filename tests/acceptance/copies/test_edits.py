@@ -31,6 +31,7 @@ from tests.acceptance.copies.histories import (
 from tests.acceptance.serving import Served, client
 from volgraph import HealReport
 from volgraph.graph.last_equal import Equality, Look
+from volgraph.healing import forget
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.healing import counted_edits, edits
 from volgraph.translators.cluster.afr.reads import without_gfid
@@ -126,6 +127,50 @@ def test_a_file_that_was_shortened_stays_short(a: Path, b: Path) -> None:
     os.truncate(b / "x", 6)
     assert reasons(compared(a, b)) == {"/x": "edited on b"}
     assert common(a, b) == {"x": b"a long"}
+
+
+@pytest.mark.parametrize("size", [0, 4096])
+def test_the_first_blocks_of_a_file_do_not_replace_all_of_it(a: Path, b: Path, size: int) -> None:
+    """`cp -a` leaves them where it cannot read a dying disk to the end."""
+    film = os.urandom(10_000)
+    verified(a, b, x=film, y=film)
+    os.truncate(b / "x", size)
+    in_place(b / "y", bytes(4096))
+    rested(b / "x", b / "y")
+    assert conflicts(compared(a, b)) == ["/x"]
+    assert files(a) == {"x": film, "y": bytes(4096)}
+
+
+@pytest.mark.parametrize("damaged", [b"rotten bytes", b""])
+@pytest.mark.parametrize("left_by", ["a backup", "being forgotten"])
+def test_a_disk_that_is_accepted_keeps_the_last_good_bytes(a: Path, b: Path, damaged: bytes, left_by: str) -> None:
+    verified(a, b, x=b"intact bytes")
+    backup, before = b.with_suffix(".saved"), (a / "x").stat()
+    subprocess.run(["cp", "-a", b, backup], check=True)
+    if left_by == "a backup":
+        synced(a, b, y=b"later")
+    shutil.rmtree(b)
+    if left_by == "being forgotten":
+        with mirror(a, b) as vol:
+            vol._portal.call(forget, vol.graph, "b")
+    in_place(a / "x", damaged)
+    os.utime(a / "x", ns=(before.st_atime_ns, before.st_mtime_ns))
+    backup.rename(b)
+    with mirror(a, b) as vol:
+        assert vol.heal(accept="b").clean
+    assert common(a, b)["x.conflict-b"] == b"intact bytes"
+
+
+@pytest.mark.parametrize("named", ["#{}", "{}"], ids=["e2fsck", "xfs_repair"])
+@pytest.mark.parametrize("first", [True, False])
+def test_a_directory_that_fsck_has_found_is_moved_back(a: Path, b: Path, named: str, first: bool) -> None:
+    with mirror(a, b) as vol:
+        vol.makedirs("/d/e")
+        vol.write_bytes("/d/e/f", b"text")
+    disk = a if first else b
+    (disk / "lost+found").mkdir()
+    (disk / "d/e").rename(disk / "lost+found" / named.format((disk / "d/e").stat().st_ino))
+    assert healed(a, b, full=True) == {"d/e/f": b"text", "lost+found/": b""}
 
 
 def test_the_same_edit_on_two_of_three_copies(a: Path, b: Path, c: Path) -> None:

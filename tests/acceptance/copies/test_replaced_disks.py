@@ -8,7 +8,9 @@ from pathlib import Path
 import anyio
 import pytest
 
+from tests.acceptance.conftest import Run
 from tests.acceptance.copies.histories import SAVING, Save, away, common, files, healed, mirror, synced
+from tests.acceptance.serving import Served, mirror_of
 from volgraph import VolumeSync
 from volgraph.graph import Graph
 from volgraph.healing import accept
@@ -212,3 +214,25 @@ def test_what_was_removed_before_the_replacement_comes_back_alike(
     with mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
     assert common(a, b) == {"kept": b"kept", **dict.fromkeys(photos, b"old")}
+
+
+@pytest.mark.parametrize("other", ["server", "disk"])
+def test_a_second_machine_does_not_throw_the_first_one_out(tmp_path: Path, run: Run, other: str) -> None:
+    """Beside another disk of this machine, a new name is only a new name."""
+    brick = "volume {0}\n  type storage/posix\n  option directory {0}\nend-volume\n"
+    for name in ("laptop", "desk", "a", "served"):
+        (tmp_path / name).mkdir()
+    laptop, desk = (str(tmp_path / name) for name in ("laptop.vol", "desk.vol"))
+    with Served.brick(tmp_path / "served") as server:
+        a = mirror_of(server, server).partition("volume b\n")[0] if other == "server" else brick.format("a")
+        for name in ("laptop", "desk"):
+            top = f"volume mirror\n  type cluster/afr\n  subvolumes {name} a\nend-volume\n"
+            (tmp_path / f"{name}.vol").write_text(brick.format(name) + a + top)
+        assert run("mkdir", f"{laptop}:/d")[0] == 0
+        status, told = run("heal", "--accept", "desk", desk)
+        assert status == (other == "server")
+        if status:
+            assert "would take the place of the copy that was called laptop" in told
+            assert run("status", "--check", laptop)[0] == 0
+            assert run("heal", "--accept", "desk", "--anyway", desk)[0] == 0
+    assert (tmp_path / "desk/d").is_dir()

@@ -372,3 +372,13 @@ def test_an_edit_with_an_old_time_is_kept_though_a_folder_was_renamed_on_the_res
     with mirror(a, b) as vol:
         vol.heal(accept="b")
     assert b"my edit" in common(a, b).values()
+
+
+def test_a_rename_that_an_accept_undoes_is_told(a: Path, b: Path) -> None:
+    synced(a, b, x=b"old")
+    backup = saved(b)
+    with mirror(a, b) as vol:
+        vol.rename("/x", "/y")
+    restored(backup, b)
+    with mirror(a, b) as vol:
+        assert "y: on b it was called x" in [item.reason for item in vol.heal(accept="b").healed]

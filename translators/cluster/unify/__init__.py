@@ -44,6 +44,7 @@ when a child or the namespace was replaced
     directory_heal       directories are made again where they are missing
     looking_over         `volgraph heal` compares the namespace with the children
     misplaced_directories  and moves directories that a child has under an old path
+    found_by_fsck        and those that fsck has put into lost+found
     adopting             what only a child has is entered into the namespace
     saved_anew           and so is a file that a person has saved anew on its disk
 

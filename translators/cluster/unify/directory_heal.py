@@ -70,7 +70,7 @@ async def explained(members: Members, child: Translator, directory: Gfid, error:
 
 async def _is_full(members: Members, child: Translator) -> bool:
     space = await child.statfs(members.own_call(), ROOT_LOC)
-    return space.bavail <= space.blocks * LEAST_FREE or (space.files > 0 and space.ffree <= space.files * LEAST_FREE)
+    return space.room <= space.blocks * space.frsize * LEAST_FREE
 
 
 def _missing(entry: Iatt, outcomes: Sequence[Outcome[LookedUp]]) -> list[Translator]:

@@ -31,6 +31,7 @@ from volgraph.graph.whole_listing import entries_of
 from . import directory_heal
 from .copies_kept import copies_kept
 from .copying import clear_staging
+from .found_by_fsck import DAMAGED_THERE, found_by_fsck, is_damaged
 from .hidden import STAGING
 from .holders import entry_at
 from .known_disks import note_too_few_copies, read_draining, set_draining
@@ -390,10 +391,14 @@ class Moving:
                     continue
                 known = await self._in_namespace(loc)
                 if known is None and is_of_disk(loc):
+                    for there, _ in await found_by_fsck(members, self.source):
+                        yield Left(path + b"/" + there.name, "fsck has put it there: heal moves it back")
                     continue
                 held = await self._on_source(entry, loc)
                 if known is None or held is None or known.iatt.gfid != held.gfid:
-                    if held is None or not await is_at(members, members.namespace, held.gfid, Loc(held.gfid)):
+                    if held is None and await is_damaged(members, self.source, loc):
+                        yield Left(path, DAMAGED_THERE)
+                    elif held is None or not await is_at(members, members.namespace, held.gfid, Loc(held.gfid)):
                         yield Left(path, "only this disk has it: heal --adopt enters it")
                     elif held.is_dir:  # a full disk has not moved it yet
                         todo.append((held.gfid, path))

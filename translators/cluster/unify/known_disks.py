@@ -324,8 +324,9 @@ async def _read(members: Members) -> Roots:
     """The namespace first: what it has noted of a disk is true of every later answer of that disk."""
     told = await _on_namespace(members)
     up = [child for child in members.children if child.state is State.UP]
-    asking = members.own_call({members.keys.disk_id: 0, members.keys.milestone: 0})
+    asking = members.own_call(dict.fromkeys((members.keys.disk_id, members.keys.milestone, members.keys.disk_list), 0))
     outcomes = await fan_out(up, Translator.lookup, asking, ROOT_LOC)
+    await _refuse_swapped(members, told, outcomes)
     return Roots(
         decoded(told.get(members.keys.disk_list)),
         Notes.read(members, told),
@@ -333,6 +334,19 @@ async def _read(members: Members) -> Roots:
         {each.child.name: number_on_disk(members, each.reply.xdata) for each in outcomes if each.ok},
         {each.child.name: f"its root cannot be read: {each.error}" for each in outcomes if not each.ok},
     )
+
+
+async def _refuse_swapped(members: Members, namespace: Xdata, children: Sequence[Outcome[LookedUp]]) -> None:
+    """EIO if a child stands on the disk of the namespace. Its empty stand-ins would be taken for the files."""
+    key = members.keys.disk_list
+    for each in children if not namespace.get(key) else ():
+        is_namespace = each.ok and (each.reply.xdata or {}).get(key) and not _id_of(members, each)
+        if is_namespace and not await is_empty(each.child, members.own_call()):
+            raise fail(
+                errno.EIO,
+                f"{members.name}: {each.child.name} has the disk with the names, and {members.namespace.name} has not"
+                " (mount each disk at its own place, or correct the directories in the spec)",
+            )
 
 
 def _id_of(members: Members, outcome: Outcome[LookedUp]) -> str:

@@ -59,10 +59,10 @@ async def readdirp(members: Members, call: Call, fd: Fd, size: int, offset: int)
     directory, since = members.inodes[fd.gfid], members.leases.number
     asking, labelled = for_one_node(call), dict[Gfid, Translator]()
     if directory.holders_known:
-        page = await listed(members.namespace.readdirp, call, fd, size, offset)
+        page = await listed(members.namespace, True, call, fd, size, offset)
     else:
         for_labels = call.with_xdata({**(call.xdata or {}), members.keys.label: 0})
-        page = await listed(members.namespace.readdirp, for_labels, fd, size, offset)
+        page = await listed(members.namespace, True, for_labels, fd, size, offset)
         labelled = _take_labels(members, page.entries)
     left = _from_own_disks(members, asking, fd.gfid, page.entries, labelled)
     directory.holders_known = not labelled and all(each.holder is not None for each in left)

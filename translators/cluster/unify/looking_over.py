@@ -18,6 +18,7 @@ from time import localtime, strftime
 import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Gfid, Iatt, Loc, State, Translator, fail
+from volgraph.graph.keys import NAMELESS_KEY
 from volgraph.graph.lazy_attrs import define, frozen
 from volgraph.graph.missed import CLOCKS_DIFFER_NS
 from volgraph.graph.replies import DIRECTORY
@@ -29,6 +30,7 @@ from . import directory_heal
 from .adopting import adopt_copy, adopt_directory, adopt_file, holder_of_original, present_ones_first
 from .blame import remembered
 from .copying import clear_staging
+from .found_by_fsck import DAMAGED_THERE, found_by_fsck, is_damaged
 from .hidden import STAGING, is_hidden
 from .holders import find
 from .known_disks import note_doubles, note_lost, note_too_few_copies, nothing_is_lost
@@ -151,8 +153,19 @@ class LookingOver:
         for _ in range(WALKS_MAX):
             decided = len(self._decided)
             await self._walk(self._compare)
+            if self.change and (self._missing or self._misplaced.wanted):
+                await self._look_into_lost_and_found()
             if not (self.change and await self._misplaced.move(failed)) and len(self._decided) == decided:
                 return
+
+    async def _look_into_lost_and_found(self) -> None:
+        for child in self.members.children_up:
+            with suppress(OSError):  # then its files are reported as lost
+                for loc, iatt in await found_by_fsck(self.members, child):
+                    if iatt.is_dir:
+                        self._misplaced.found[child, iatt.gfid] = loc
+                    elif iatt.gfid in self._missing:
+                        self._elsewhere.setdefault(iatt.gfid, []).append((child, loc, b"/lost+found/" + loc.name))
 
     async def _leave_notes(self) -> None:
         """For `status`: what this walk has found, or has found to be over."""
@@ -395,6 +408,9 @@ class LookingOver:
             loc, at = Loc(parent=directory, name=name), _inside(path, name)
             if loc == STAGING or (known is None and is_of_disk(loc)):
                 continue
+            if entry.iatt is None and await is_damaged(self.members, child, loc):
+                self._report("failed", at, (child,), DAMAGED_THERE)
+                continue
             if known is not None and entry.iatt is None and await self._is_listed_blindly(child, loc, known[0]):
                 continue
             if known is not None and known[0].is_file and await self._is_saved_anew(child, loc, at, known[0].gfid):
@@ -444,6 +460,8 @@ class LookingOver:
             with suppress(OSError):  # a program has removed it meanwhile
                 for child, old, _ in self._elsewhere.get(gfid, ()) if self.change else ():
                     await self._move(child, gfid, old, loc)
+                if self.adopt and self._is_wanted(path) and await self._is_lost(gfid, loc):
+                    await self._name_again(gfid, loc, path, label)
                 if await self._is_lost(gfid, loc):
                     note = "" if label is None else f"{label.size:,} bytes"
                     if self.members.left_out:
@@ -463,6 +481,17 @@ class LookingOver:
                             self._report("discarded", path, note=note)
                     except OSError as error:
                         self._report("failed", path, note=str(error))
+
+    async def _name_again(self, gfid: Gfid, loc: Loc, path: bytes, label: Label | None) -> None:
+        """fsck or a person may have removed only the name on the disk. Then its handle still has the bytes."""
+        members = self.members
+        child = None if label is None else members.child_with(label.disk)
+        if child is not None and not child.below:
+            with suppress(OSError):
+                async with locked(members, (loc,)):
+                    if await is_at(members, members.namespace, gfid, loc):
+                        await child.link(members.own_call({NAMELESS_KEY: 1}), Loc(gfid), loc)
+                        self._report("adopted", path, (child,), "that disk had lost only its name")
 
     async def _enter_further_names(self) -> None:
         """A file can have more names on a child than in the namespace, such as hard links in several directories. Each

@@ -159,4 +159,4 @@ def _room(outcome: Outcome[Space]) -> Room:
     near = not any(node.remote for node in children_first(child))
     if space is None:
         return Room(child.name, near=near)
-    return Room(child.name, space.blocks * space.frsize, space.bavail * space.frsize, near=near)
+    return Room(child.name, space.blocks * space.frsize, space.room, near=near)

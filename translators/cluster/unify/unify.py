@@ -524,7 +524,7 @@ class Unify(OnePlace):
         return reply
 
     def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
-        return listed(self.namespace.readdir, call, fd, size, offset)
+        return listed(self.namespace, False, call, fd, size, offset)
 
     def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
         return listing.readdirp(self.members, call, fd, size, offset)

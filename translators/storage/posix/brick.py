@@ -11,9 +11,9 @@ from functools import partial
 
 import attrs
 
-from volgraph.graph import NULL_GFID, Gfid, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, fail
 from volgraph.graph.disk import Disk
-from volgraph.graph.keys import MOVED_BY_HAND_KEY
+from volgraph.graph.keys import MOVED_BY_FSCK, MOVED_BY_HAND_KEY
 from volgraph.graph.lazy_attrs import define
 
 from ..heal_index import INDEXES
@@ -129,6 +129,12 @@ class Brick:
             raise fail(errno.ESTALE, gfid.text)  # only the handle is left: another program removed the last name
         fd = self.directory(gfid)
         return Found(gfid, fd, itself(fd), self.disk.fstat(fd), readable=self.directories.readable(fd))
+
+    def find_nameless(self, gfid: Gfid) -> Found | None:
+        """A file of which only the handle is left: another program has removed its last name."""
+        st = self.handles.stat(gfid)
+        is_file = st is not None and st.st_nlink == 1 and mode_bits.S_ISREG(st.st_mode)
+        return Found(gfid, self.fd, handle_name(gfid), st, 1) if st is not None and is_file else None
 
     def has(self, gfid: Gfid) -> bool:
         """Is there still such an object? After any other error it counts as there."""
@@ -306,8 +312,13 @@ class Brick:
         self._handle_made(parent, gfid, found)
         self.metadata.after_rename(attrs.evolve(found, gfid=gfid), found.where, place, place)
         if former is not None and not self.moved.follows_a_crash:
-            self.metadata.set(gfid, found.where, MOVED_BY_HAND_KEY, b"%d" % found.st.st_ctime_ns)
+            by_fsck = found.name.removeprefix(b"#") == b"%d" % found.st.st_ino and self._is_lost_and_found(parent)
+            when = MOVED_BY_FSCK if by_fsck else found.st.st_ctime_ns
+            self.metadata.set(gfid, found.where, MOVED_BY_HAND_KEY, b"%d" % when)
         return True
+
+    def _is_lost_and_found(self, directory: Gfid) -> bool:
+        return self.handles.place(directory) == (ROOT_GFID, b"lost+found")
 
     def _give_handle(self, gfid: Gfid, found: Found) -> None:
         """Link an object's handle to it. Where links are refused, the sidecar knows the place."""

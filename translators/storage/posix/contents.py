@@ -303,4 +303,7 @@ def _sync_names(descriptor: int, disk: Disk, metadata: InodeMetadata) -> Acknowl
 
 def _checksums(descriptor: int, disk: Disk, offset: int, length: int) -> Checksums:
     data = disk.pread(descriptor, length, offset)
+    # A read ends early before a bad sector, too. The next one tells the error, or the copy would seem to differ.
+    while data and len(data) < length and (more := disk.pread(descriptor, length - len(data), offset + len(data))):
+        data += more
     return Checksums(zlib.adler32(data, 0), hashlib.md5(data, usedforsecurity=False).digest())

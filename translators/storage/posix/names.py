@@ -23,6 +23,7 @@ from volgraph.graph import (
     Xdata,
     fail,
 )
+from volgraph.graph.keys import NAMELESS_KEY
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.missed import STOOD_KEY, refuse_others
 from volgraph.graph.whole_files import CONTENTS_KEY, WholeFile
@@ -217,7 +218,8 @@ class NameFops:
     @retry_with_owner_access
     def link(self, call: Call, old: Loc, new: Loc) -> ReadyReply[Made]:
         brick = self.node.brick
-        found = self.objects.found(old)
+        nameless = brick.find_nameless(old.gfid) if not call.uid and call.asked(NAMELESS_KEY) else None
+        found = nameless or self.objects.found(old)
         parent_fd = self._parent(new)
         if call.uid:
             access_checks.check_link(brick, call, found, parent_fd, new.name)

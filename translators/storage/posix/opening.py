@@ -275,6 +275,12 @@ def _check_mode(directory: str, recorded: str, wanted: str) -> None:
 
 
 def _not_for_us(directory: str) -> OSError:
+    if not os.geteuid():
+        return fail(
+            errno.EINVAL,
+            f"brick {directory} keeps its metadata in trusted.* attributes, and these are refused here. If it is a copy"
+            " on a file system without them: put an empty directory in its place. In a container: allow CAP_SYS_ADMIN",
+        )
     return fail(
         errno.EINVAL,
         f"brick {directory} keeps its metadata in trusted.* attributes, which this process may not use: run as root, or"
@@ -336,7 +342,12 @@ def _links_work(disk: Disk, fd: int) -> bool:
     for name in (probe, second):
         with suppress(FileNotFoundError):
             disk.unlink(name, dir_fd=fd)
-    disk.close(disk.open(probe, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_NOFOLLOW, 0o600, dir_fd=fd))
+    try:
+        disk.close(disk.open(probe, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_NOFOLLOW, 0o600, dir_fd=fd))
+    except OSError as error:
+        if error.errno != errno.ENOSPC:
+            raise
+        return True  # as nearly everywhere. A disk without free inodes has to open, or nothing could be removed there
     try:
         disk.link(probe, second, src_dir_fd=fd, dst_dir_fd=fd, follow_symlinks=False)
         disk.unlink(second, dir_fd=fd)

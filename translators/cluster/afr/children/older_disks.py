@@ -29,7 +29,7 @@ import attrs
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Translator, XattropKind, children_first
 from volgraph.graph.keys import HANDLE_TIME_KEY
 from volgraph.graph.lazy_attrs import define, frozen
-from volgraph.graph.missed import CLOCKS_DIFFER_NS, MISSED_KEY, NOTHING, Missed, Stood, copy_tag, pack
+from volgraph.graph.missed import ALIKE_NS, CLOCKS_DIFFER_NS, MISSED_KEY, NOTHING, Missed, Stood, copy_tag, pack
 
 from ..changelog import Kind, Record
 from ..healing.counted_edits import MANY
@@ -139,6 +139,11 @@ class OlderDisk:
         is_newer = old.mtime_ns > now.mtime_ns + CLOCKS_DIFFER_NS
         return not is_newer and self.last_use.is_later_than_last_change(old)
 
+    def _is_same_write(self, old: Iatt, now: Iatt) -> bool:
+        """Not said of a file of the last minute: two writes are more likely then than damage."""
+        is_recent = self.afr.seams.clock.time_ns() - now.mtime_ns < 60 * 10**9
+        return abs(old.mtime_ns - now.mtime_ns) <= ALIKE_NS and not is_recent
+
     async def state_of(self, old: Iatt, record: Record) -> Stood:
         """What is to be put on record of a file, before the witnesses blame this copy for it: the earlier state that it
         is, or `NOTHING`, if a person may have written it. `record`: the marks that it bears.
@@ -157,6 +162,8 @@ class OlderDisk:
             await forget(self.afr, call, old.gfid, [self.child], self.witnesses)
         if any(record.pending[other][Kind.DATA] for other in self.witnesses):
             return NOTHING
+        if self._is_same_write(old, found.iatt):
+            return NOTHING  # if the bytes differ, a disk has damaged them: perhaps the other one
         return Stood.of(old) if self._is_earlier(old, found.iatt) else NOTHING
 
     async def is_ahead(self, old: Iatt, record: Record) -> bool:

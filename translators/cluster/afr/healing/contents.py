@@ -45,6 +45,7 @@ from .later_writes import was_written_later
 from .renamed_files import require_same_name
 from .report import NOWHERE_WHOLE
 from .unbroken import require_time
+from .unreadable import is_disk
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -269,7 +270,7 @@ class Rewriting:
             self.healing.seconds_left = self._size / SLOW_BYTES
         if self._size and any(self._had[sink].size for sink in self.sinks):
             # A source that cannot be read must not cost the others what they have.
-            await self.healing.child(self.source).readv(self.healing.call, self.fd, 1, 0)
+            await self._read(1, 0)
         await self._say_incomplete()
         await self._on_each(self.sinks, Translator.ftruncate, self.healing.call, self.fd, self._size)
         while self.sinks and end < self._size:
@@ -354,7 +355,7 @@ class Rewriting:
             length = min(BLOCK_BYTES, end - offset)
             differing = await self._differing(offset, length)
             if differing:
-                data = (await self.healing.child(self.source).readv(self.healing.call, self.fd, length, offset)).data
+                data = await self._read(length, offset)
                 if not len(data):
                     raise fail(errno.EIO, f"{self.healing.name(self.source)} ends at {offset}, not at {end} bytes")
                 await self._write(differing if any(data) else differing & self._holding(offset), data, offset)
@@ -365,6 +366,14 @@ class Rewriting:
             if self.lets_changes_in and (now > self._locked_until or self.healing.run.pace.is_due(now)):
                 break
         return offset
+
+    async def _read(self, length: int, offset: int) -> Buffer:
+        try:
+            return (await self.healing.child(self.source).readv(self.healing.call, self.fd, length, offset)).data
+        except OSError as error:
+            if error.errno != errno.EIO or not is_disk(self.healing, self.source):
+                raise
+            raise OSError(errno.EIO, f"not read on {self.healing.name(self.source)}: {error.strerror}") from error
 
     async def _differing(self, offset: int, length: int) -> set[int]:
         """The sinks that hold something else in this piece, or perhaps do. In a file that differs everywhere, fewer and

@@ -12,6 +12,7 @@ An edit is followed only if all of this holds. Otherwise a restored backup would
 3. No copy is an older state of itself, or incomplete. The afr reads no such copy; see `children`.
 4. No program is still writing: the copy looks the same two seconds after the last write.
 5. It is not one of very many (see `counted_edits`).
+6. It is not just the first blocks of the old file. `cp` leaves that of a file that a dying disk cannot read to its end.
 """
 
 from __future__ import annotations
@@ -23,8 +24,10 @@ from contextlib import suppress
 from volgraph.graph import Acknowledged, Answers, Translator
 from volgraph.graph.last_equal import LAST_EQUAL_KEY, REST_NS, CopyState, Equality
 
-from .comparing import checksums
+from .comparing import checksums, compare_bytes
 from .healing import Healing, NotNow
+
+SECTOR_BYTES = 512
 
 
 async def states_of(healing: Healing) -> Mapping[int, CopyState]:
@@ -55,7 +58,8 @@ async def remember(healing: Healing, states: Mapping[int, CopyState], checksum: 
 
 async def was_on_all_copies(healing: Healing, child: int) -> bool:
     """Does a copy hold the bytes that all copies had when they were last known to be equal? Then the volume has changed
-    them since, and no person has written them.
+    them since, and no person has written them. Not if the other copy still has the time of then: its disk may have
+    damaged it, and these may be the last good bytes.
 
     Only the other copies are asked. An older disk may be the right one here by the word of a person: what the copy
     itself remembers may be a later time, and its bytes the only ones of that time.
@@ -65,6 +69,8 @@ async def was_on_all_copies(healing: Healing, child: int) -> bool:
         with suppress(OSError):
             last = CopyState.unpack(answers[witness].reply.values.get(LAST_EQUAL_KEY)).last
             file = {child: healing.copies[child].iatt}
+            if last is not None and last.look.mtime_ns == healing.copies[witness].iatt.mtime_ns:
+                return False
             if last is not None and last.look.size == file[child].size:
                 return (await checksums(healing.afr, healing.call, file))[child] == last.checksum
     return False
@@ -112,11 +118,21 @@ async def copies_that_count(
     if all(_fits(states[child]) for child in changed):
         healing.because = f"{names} returned other bytes than it was given: look at that disk"
         return intact
+    if await _is_broken_off(healing, min(changed), min(intact), reads):
+        healing.because = f"only its beginning is on {names}: was that disk copied with errors, or the file cut off?"
+        return frozenset()
     healing.because = await _objection(healing, {child: states[child] for child in changed}, rows, groups)
     if healing.because:
         return frozenset()
     healing.because, healing.followed = f"edited on {names}", True
     return changed
+
+
+async def _is_broken_off(healing: Healing, changed: int, intact: int, reads: bool) -> bool:
+    files = {child: healing.copies[child].iatt for child in (changed, intact)}
+    if files[changed].size >= files[intact].size or files[changed].size % SECTOR_BYTES:
+        return False
+    return not reads or intact in (await compare_bytes(healing.afr, healing.call, files)).whole
 
 
 async def _objection(

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 import attrs
 
 from volgraph.graph import Gfid, Iatt, Loc, Translator
-from volgraph.graph.keys import MOVED_BY_HAND_KEY
+from volgraph.graph.keys import MOVED_BY_FSCK, MOVED_BY_HAND_KEY
 from volgraph.graph.lazy_attrs import define, frozen
 from volgraph.graph.missed import LACKED, UNKNOWN, Stood
 
@@ -199,7 +199,7 @@ class Judge:
 
         1. The copy that the policy names.
         2. The copy that did not miss a move by the volume.
-        3. The copy on which a person has moved it last.
+        3. The copy on which a person has moved it last, and not fsck.
         4. The copy that has the latest change of it, then the first child.
 
         A copy on which a heal has found the directory at a wrong place already does not count: that heal may have moved
@@ -222,7 +222,7 @@ class Judge:
             if missed_here and not missed_there:
                 continue
             there, here = await self.moved_at(source, gfid), await self.moved_at(child, gfid)
-            if not (missed_here or there or source in self._current()):
+            if not (missed_here or there or here == MOVED_BY_FSCK or source in self._current()):
                 continue  # it may have missed a move by a client of GlusterFS, which names none
             if (there, other.ctime_ns, -source) > (here, iatt.ctime_ns, -child):
                 return True
@@ -259,6 +259,8 @@ class Judge:
         outcomes = await self.healing.on_each([child], Translator.lookup, asking, Loc(gfid))
         found = outcomes[child].value
         value = (found.xdata or {}).get(MOVED_BY_HAND_KEY) if found is not None else None
+        if value == b"%d" % MOVED_BY_FSCK:
+            return MOVED_BY_FSCK
         return int(value) if isinstance(value, bytes) and value.isdigit() else 0
 
     def _current(self) -> set[int]:

@@ -86,6 +86,8 @@ class Places:
         if child not in missed and any(missed.get(holder, LACKED) != LACKED for holder in holders):
             where = former.decode(errors="replace") if old.parent == healing.gfid else "another directory"
             healing.remark(name, f"it was also moved on {healing.name(child)}, to {where}")
+        elif child in healing.afr.copies.unfilled and former != name:  # a person may look for it under that name
+            healing.remark(name, f"on {healing.name(child)} it was called {former.decode(errors='replace')}")
 
     def is_right(self, child: int, name: bytes, iatt: Iatt) -> None:
         """The object stands at its right place. An earlier pass may have taken the place for a wrong one."""

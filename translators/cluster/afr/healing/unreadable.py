@@ -26,7 +26,7 @@ async def unreadable_copies(healing: Healing, error: OSError) -> frozenset[int]:
         try:
             await checksums(healing.afr, healing.call, {child: copy.iatt})
         except OSError as refusal:
-            if refusal.errno not in CANNOT_READ or not _is_disk(healing, child):
+            if refusal.errno not in CANNOT_READ or not is_disk(healing, child):
                 raise
             found.add(child)
     if not found or found == healing.copies.keys():
@@ -34,6 +34,6 @@ async def unreadable_copies(healing: Healing, error: OSError) -> frozenset[int]:
     return frozenset(found)
 
 
-def _is_disk(healing: Healing, child: int) -> bool:
+def is_disk(healing: Healing, child: int) -> bool:
     """A mirror below, or at a server, also answers EIO for a file in conflict. Its versions must not be overwritten."""
     return not any(node.remote or isinstance(node, ReplicaSet) for node in children_first(healing.afr.children[child]))

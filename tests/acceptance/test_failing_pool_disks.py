@@ -1,0 +1,112 @@
+"""The disks of a cluster/unify as they are in life: with a `lost+found`, repaired by fsck, without inodes, swapped."""
+
+import errno
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import volgraph
+from tests.acceptance.copies.test_damaged_files import DamagedDisk
+from tests.proofs.power_loss.failing_disk import SickDisk
+from tests.translators.storage.sick import seams_with
+from volgraph.command import main
+from volgraph.graph import Space
+from volgraph.healing import look_over
+
+NAMES = [f"/d/e/f{number}" for number in range(4)]
+POOL = """volume pool
+  type cluster/unify
+  option namespace n
+  option scheduler rr
+  subvolumes a b
+end-volume
+"""
+
+
+def bricks(*names: str) -> str:
+    return "".join(f"volume {name}\n  type storage/posix\n  option directory {name}\nend-volume\n" for name in names)
+
+
+@pytest.fixture(autouse=True)
+def pool(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in "abn":
+        os.makedirs(f"{name}/lost+found")
+    Path("p.vol").write_text(bricks(*"abn") + POOL)
+    with volgraph.open_sync("p.vol") as vol:
+        vol.makedirs("/d/e")
+        for name in NAMES:
+            vol.write_bytes(name, name.encode())
+
+
+def assert_whole(**how: Any) -> None:
+    with volgraph.open_sync("p.vol", **how) as vol:
+        assert [vol.read_bytes(name).decode() for name in NAMES] == NAMES
+
+
+def one_on(disk: str) -> Path:
+    return min(Path(disk, "d/e").iterdir())
+
+
+def test_the_lost_and_found_of_the_namespace_is_not_listed(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["ls", "p.vol:/"]) == 0
+    assert capsys.readouterr().out.split() == ["d"]
+    with volgraph.open_sync("p.vol") as vol:
+        assert vol.listdir("/") == ["d"]
+
+
+@pytest.mark.parametrize("found", ["directory", "file"])
+@pytest.mark.parametrize("command", [["heal", "p.vol"], ["drain", "p.vol", "a"]], ids=["heal", "drain"])
+def test_what_fsck_has_found_gets_its_name_back(found: str, command: list[str]) -> None:
+    (Path("a/d/e") if found == "directory" else one_on("a")).rename("a/lost+found/#12")
+    Path("a/lost+found/#13").write_text("not of the volume")
+    assert main(command) == 0
+    assert os.listdir("a/lost+found") == ["#13"]
+    assert len(os.listdir("b/d/e")) == (4 if "drain" in command else 2)
+    assert_whole()
+
+
+def test_a_file_that_has_lost_only_its_name_on_its_disk_comes_back(capsys: pytest.CaptureFixture[str]) -> None:
+    one_on("a").unlink()
+    assert main(["heal", "p.vol"]) == 1
+    assert "At once: volgraph heal --adopt p.vol" in capsys.readouterr().out
+    assert main(["heal", "--adopt", "p.vol"]) == 0
+    assert_whole()
+
+
+def test_a_damaged_file_is_no_stray() -> None:
+    (disk := DamagedDisk()).damage(one_on("a"))
+    with volgraph.open_sync("p.vol", seams=seams_with(disk)) as vol:
+        (found,) = vol._portal.call(look_over, vol.graph)
+    assert (found.kind, found.children) == ("failed", ("a",))
+    assert "fsck" in found.note
+
+
+def test_the_disk_of_the_names_is_not_taken_for_one_with_files(capsys: pytest.CaptureFixture[str]) -> None:
+    os.rename("a", "aside")
+    os.rename("n", "a")
+    os.mkdir("n")
+    assert main(["heal", "--adopt", "p.vol"]) == 1
+    assert "a has the disk with the names" in capsys.readouterr().err
+    os.rename("n", "empty")
+    os.rename("a", "n")
+    os.rename("aside", "a")
+    assert_whole()
+
+
+class WithoutInodes(SickDisk):
+    """Makes no new file."""
+
+    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+        if name == "open" and args[1] & os.O_EXCL:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return call(*args, **more)
+
+
+def test_a_disk_without_inodes_can_be_read_and_counts_as_full() -> None:
+    assert_whole(seams=seams_with(WithoutInodes()))
+    assert Space(bavail=2, files=9, ffree=0).room == 0
+    assert Space(bavail=2, files=9, ffree=9).room == 8192
+    assert Space(bavail=2, files=0, ffree=0).room == 8192, "btrfs counts no inodes"

@@ -1,0 +1,42 @@
+"""What fsck has put into the `lost+found` of a disk. Such an object has lost its name there, but not its gfid. The
+namespace still knows the name, so a heal moves it back. Until then the files in such a directory can be read, and a
+drain that missed them would call the disk empty."""
+
+from __future__ import annotations
+
+import errno
+from contextlib import suppress
+
+from volgraph.graph import ROOT_LOC, Call, Iatt, Loc, Translator, fan_out
+from volgraph.graph.errors import DAMAGED
+from volgraph.graph.whole_listing import entries_of
+
+from .hidden import LOST_AND_FOUND
+from .members import Members
+from .paying import is_at
+
+DAMAGED_THERE = "the disk finds it damaged: unmount the disk, repair it with fsck, and mount it again"
+
+
+async def is_damaged(members: Members, child: Translator, loc: Loc) -> bool:
+    """Does the object wait for fsck?"""
+    (there,) = await fan_out((child,), Translator.lookup, members.own_call(), loc)
+    return there.errno in DAMAGED
+
+
+async def found_by_fsck(members: Members, child: Translator) -> list[tuple[Loc, Iatt]]:
+    """Those objects that the volume has. Nothing if this user may not look there."""
+    found, call = list[tuple[Loc, Iatt]](), members.own_call()
+    # The folder is listed by its gfid. A full disk would fail to store one, and then to list its root.
+    has_room = (await child.statfs(call, ROOT_LOC)).room
+    asking = Call(pid=call.pid, xdata={"gfid-req": members.unify.seams.new_gfid()} if has_room else None)
+    (there,) = await fan_out((child,), Translator.lookup, asking, LOST_AND_FOUND)
+    if there.errno in (errno.ENOENT, errno.ENODATA):
+        return found
+    with suppress(NotADirectoryError, PermissionError):
+        folder = there.reply.iatt.gfid
+        if not await is_at(members, members.namespace, folder, Loc(folder)):  # else it is compared like any other
+            for entry in await entries_of(child, call, folder, True):
+                if (iatt := entry.iatt) and await is_at(members, members.namespace, iatt.gfid, Loc(iatt.gfid)):
+                    found.append((Loc(parent=folder, name=entry.name), iatt))
+    return found
