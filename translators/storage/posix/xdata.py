@@ -34,6 +34,8 @@ class Question:
     patterns: tuple[str, ...]
     """They ask for all extended attributes that they match. `list-xattr` asks for every one."""
     others: tuple[str, ...]
+    only: str
+    """The extended attribute, if a single one is all that is asked."""
 
 
 @lru_cache(maxsize=1024)
@@ -42,7 +44,8 @@ def _question(keys: tuple[str, ...]) -> Question:
     patterns = tuple(filter(is_pattern, named)) + ((ALL,) if "list-xattr" in keys else ())
     plain = [key for key in named if key not in patterns]
     attributes = frozenset(filter(_may_be_told, plain))
-    return Question(attributes, patterns, tuple(key for key in keys if key not in named))
+    only = keys[0] if len(keys) == 1 and attributes else ""
+    return Question(attributes, patterns, tuple(key for key in keys if key not in named), only)
 
 
 def _may_be_told(key: str) -> bool:
@@ -67,6 +70,9 @@ class XdataAnswers:
         if not asked:
             return {SUSPECT_KEY: 1} if node.suspect and iatt.gfid == ROOT_GFID else None
         question = _question(tuple(asked))
+        if question.only and not call.uid and iatt.gfid != ROOT_GFID:  # each name of a listing may come here
+            only = node.brick.metadata.get(iatt.gfid, at, question.only)
+            return None if only is None else {question.only: only}
         answers: dict[str, Any] = self._xattrs(call, iatt.gfid, at, question)
         for key in question.others:
             value = self._other(call, iatt, at, place, key)
