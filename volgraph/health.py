@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from time import localtime, strftime, time
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, get_args
 
@@ -154,6 +154,9 @@ def progress_of(tree: NodeStatus) -> HealProgress | None:
 
 # --- what is not well ------------------------------------------------------------------------------------------------
 
+UNIFY, POSIX = ("cluster/unify", "Unify"), ("storage/posix", "Posix")
+"""The type of a node is the name of its class if the graph was built in Python."""
+
 
 @frozen
 class Finding:
@@ -173,13 +176,8 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
         return Finding("degraded", words, (*commands_in(advice, names, spec), *commands))
 
     balance = NextCommand(spec.command("balance"), "moves files from full disks to those with room")
-    pooled = {
-        part.name
-        for node in nodes
-        if node.type == "cluster/unify"
-        for child in node.children
-        for part in nodes_of(child)
-    }
+    pooled = {part.name for node in nodes if node.type in UNIFY for child in node.children for part in nodes_of(child)}
+    mirrored = {part.name for node in nodes if node.is_mirror for part in nodes_of(node)}
     if tree.state != "up":
         why = _why_down(nodes)
         yield Finding(
@@ -201,8 +199,8 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
                 yield found(words, "", _makes_room(spec), NextCommand(spec.command("heal"), "when there is room"))
             else:
                 yield Finding("healing", f"healing {node.progress.percent} %{_time_left(node.progress)}")
-        yield from _of_copies(node, spec, found)
-        if node.type == "cluster/unify" and (full := [each.name for each in nodes_of(node) if _has_no_room(each)]):
+        yield from _of_copies(node, spec, found, pooled - mirrored)
+        if node.type in UNIFY and (full := [each.name for each in nodes_of(node) if _has_no_room(each)]):
             words = f"{' and '.join(full)} {'is' if len(full) == 1 else 'are'} full: new files go to other disks"
             yield Finding("healthy", words, (balance,))
         told = [child.kept_out for child in node.children if child.kept_out]
@@ -258,7 +256,7 @@ def _once_back(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCom
 def _new_names(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
     """For a unify whose namespace was lost while a program has it open: that program takes no empty directory."""
     for node in nodes:
-        if node.type == "cluster/unify" and node.children and may_be_new(names := node.children[-1]):
+        if node.type in UNIFY and node.children and may_be_new(names := node.children[-1]):
             lost = f"only if the disk of {names.name} is lost for good: first unmount, and end all programs that use it"
             yield NextCommand(spec.command("heal", "--adopt"), lost)
 
@@ -275,7 +273,9 @@ def ways_back(away: NodeStatus) -> str:
     return "; ".join(dict.fromkeys(each.way_back for each in nodes_of(away) if each.state != "up" and each.way_back))
 
 
-def _of_copies(node: NodeStatus, spec: SpecWords, found: Callable[..., Finding]) -> Iterator[Finding]:
+def _of_copies(
+    node: NodeStatus, spec: SpecWords, found: Callable[..., Finding], drainable: Collection[str]
+) -> Iterator[Finding]:
     """The copies of a mirror, or the parts of another cluster, that are away, kept out or behind."""
     heal = spec.command("heal")
     if node.is_mirror and (words := _too_few_have_room(node)):
@@ -298,7 +298,7 @@ def _of_copies(node: NodeStatus, spec: SpecWords, found: Callable[..., Finding])
                 again = [NextCommand(spec.command("heal", "--accept", child.name), f"if {child.name} is found again")]
             if node.is_mirror and may_be_new(child):
                 again.append(fills_new_disk(child, spec))
-            if node.type == "cluster/unify" and (may_be_new(child) or _was_replaced(child)):
+            if node.type in UNIFY and (may_be_new(child) or _was_replaced(child)):
                 takes = "uses the disk that is there now: only if the old one is lost for good"
                 again.append(NextCommand(spec.command("heal", "--accept", child.name), takes))
             if _is_ejected(child):
@@ -306,7 +306,11 @@ def _of_copies(node: NodeStatus, spec: SpecWords, found: Callable[..., Finding])
                     NextCommand(f"{spec.command('eject', '--undo')} {quoted(child.name)}", "if its disk stays in")
                 )
             about = "" if child.kept_out else f"{child.reason} {ways_back(child)}"
-            yield found(f"{what} is away{since}{why}", about, *again)
+            is_away = found(f"{what} is away{since}{why}", about, *again)
+            if child.name in drainable and _waits_for_rescue(node, child):
+                saves = f"if the disk has errors: copies the files of {child.name} to the other disks"
+                yield found(is_away.words, "", NextCommand(spec.command("drain", after=child.name), saves))
+            yield is_away
             if not child.kept_out:
                 yield from _may_be_newer(node, child)
         elif child.kept_out and node.state != "up" and child.kept_out in node.reason:
@@ -400,6 +404,12 @@ def _makes_writable(copy: NodeStatus) -> Iterator[NextCommand]:
             where = ", on its server" if copy.behind is not None else ""
             does = f"makes the disk of {copy.name} writable{where}{IF_REFUSED}"
             yield NextCommand(f"mount -o remount,rw {quoted(point)}", does)
+
+
+def _waits_for_rescue(pool: NodeStatus, disk: NodeStatus) -> bool:
+    """A disk that can only be read, and still has files."""
+    is_empty = any(each.startswith(f"{disk.name} is empty") for each in pool.health)
+    return disk.type in POSIX and MAKE_WRITABLE in disk.way_back and not is_empty
 
 
 def _repairs(copy: NodeStatus, spec: SpecWords) -> Iterator[NextCommand]:

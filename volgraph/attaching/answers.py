@@ -20,7 +20,7 @@ from .description import described, volume_of
 from .report_json import moved_as_json, report_as_json
 
 if TYPE_CHECKING:
-    from volgraph.translators.cluster.unify.emptying import Moved
+    from volgraph.translators.cluster.unify.moved import Moved
 
 PROGRESS_SECONDS = 0.5
 

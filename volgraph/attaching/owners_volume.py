@@ -11,8 +11,8 @@ from volgraph.graph import Graph
 
 if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import HealReport
-    from volgraph.translators.cluster.unify.emptying import Moved
     from volgraph.translators.cluster.unify.looking_over import Finding
+    from volgraph.translators.cluster.unify.moved import Moved
 
     from ..errors import StrPath
     from ..healing.remaining import Remaining

@@ -16,7 +16,7 @@ from volgraph.translators.cluster.afr.healing.report import (
     NamedPath,
     Version,
 )
-from volgraph.translators.cluster.unify.emptying import Left, Moved
+from volgraph.translators.cluster.unify.moved import Left, Moved
 
 from .asking import read
 

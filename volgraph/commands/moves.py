@@ -27,7 +27,7 @@ from .screen import at_work
 from .specs import linked
 
 if TYPE_CHECKING:
-    from volgraph.translators.cluster.unify.emptying import Moved
+    from volgraph.translators.cluster.unify.moved import Moved
 
 ABOUT = (
     "Programs can go on reading and writing the files meanwhile. If the command is stopped, type it again: it goes on"

@@ -12,7 +12,7 @@ from ..attaching import owner_of
 
 if TYPE_CHECKING:
     from volgraph.translators import Unify
-    from volgraph.translators.cluster.unify.emptying import Moved
+    from volgraph.translators.cluster.unify.moved import Moved
 
     Progress = Callable[[Moved], object]
 
@@ -36,7 +36,7 @@ async def undo_drain(graph: Graph, name: str) -> None:
 async def balance(graph: Graph, progress: Progress = lambda moved: None, fewer_copies: bool = False) -> Moved:
     """Move files from full children to emptier ones, in every unify of the graph. `fewer_copies`: also to children that
     keep fewer copies. EINVAL: there is no unify."""
-    from volgraph.translators.cluster.unify.emptying import Moved
+    from volgraph.translators.cluster.unify.moved import Moved
 
     if (owner := owner_of(graph)) is not None:
         return await owner.balance(progress, fewer_copies)

@@ -13,7 +13,7 @@ import pytest
 from tests.translators.cluster.test_unify_races import clients
 from tests.translators.cluster.unify_bench import Bench, Disks, Plan, breaches, error_of, unified
 from volgraph.graph import Fd, Flock, Loc, LockCommand, LockType, NewAttributes
-from volgraph.translators.cluster.unify.emptying import Left
+from volgraph.translators.cluster.unify.moved import Left
 from volgraph.translators.features.shard.sizes import SIZE_KEY
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.translators.storage.memory.sparse import PAGE

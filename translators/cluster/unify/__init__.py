@@ -26,7 +26,8 @@ how names change
 how files move to another disk while programs use them
     leases               what clients know of places counts only while they hold a lease
     relocating, copying  one file moves
-    emptying             `volgraph drain` and `volgraph balance`
+    emptying, moved      `volgraph drain` and `volgraph balance`, and how far they are
+    rescuing             the drain of a disk that can only be read
     mirrors_below        what a child that is a mirror is asked before a step that cannot be taken back
 
 when a child is away

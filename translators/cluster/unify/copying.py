@@ -82,7 +82,7 @@ class Copy:
         else:
             await target.mknod(making, place, stat.S_IFMT(iatt.mode) | 0o600, iatt.rdev, 0)
         if iatt.is_file:
-            await source.open(call, Loc(gfid), os.O_RDWR, fd)
+            await source.open(call, Loc(gfid), os.O_RDONLY, fd)
             await target.open(call, Loc(copy.made.gfid), os.O_RDWR, copy.made)
         return copy
 

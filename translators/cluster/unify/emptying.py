@@ -25,7 +25,7 @@ from volgraph.graph import (
     Translator,
     fail,
 )
-from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.lazy_attrs import define
 from volgraph.graph.whole_listing import entries_of
 
 from . import directory_heal
@@ -40,8 +40,10 @@ from .looking import look_at_disks
 from .looking_over import LookingOver
 from .members import Members
 from .mirrors_below import have_copies_in_conflict, why_maybe_old
+from .moved import NEXT_TARGET, ROUNDS, File, Left, Moved, Report
 from .paying import is_at, pay
 from .relocating import CHANGED, Alone, Relocation, Stays, alone, only_mover
+from .rescuing import Rescue, can_be_rescued
 from .schedulers import Scheduler
 from .strays import is_of_disk
 from .transaction import read_settled
@@ -50,49 +52,8 @@ from .verdict import ABSENT
 AT_ONCE = 4
 """How many files are on their way at the same time."""
 
-NEXT_TARGET = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EFBIG, errno.EIO, errno.ENOTCONN))
-"""Errors of a child after which the file is offered to the next one."""
-
-ROUNDS = 8
-"""How often a child is gone through at most."""
-
 EVEN = 0.05
 """`balance` ends when no child is fuller than all together by more than this part of its size."""
-
-
-@frozen
-class Left:
-    """A file that has stayed, and why."""
-
-    path: bytes
-    why: str
-
-
-@define
-class Moved:
-    """How far a drain or balance is. `total` and `total_bytes` are what it has found to do."""
-
-    files: int = 0
-    bytes: int = 0
-    total: int = 0
-    total_bytes: int = 0
-    left: list[Left] = attrs.field(factory=list)
-    more_copies: int = 0
-    """Files that stay, as they have more copies here than the children would keep to which they should go."""
-
-
-@frozen
-class File:
-    """A name on a child, with the path for people."""
-
-    loc: Loc
-    path: bytes
-    gfid: Gfid
-    size: int
-    links: int
-
-
-Report = Callable[[Moved], object]
 
 
 async def drain(members: Members, scheduler: Scheduler, name: str, report: Report) -> Moved:
@@ -106,11 +67,16 @@ async def drain(members: Members, scheduler: Scheduler, name: str, report: Repor
             raise _nowhere_to_go(members, child, file) if error.errno == errno.ENOTCONN else error from None
 
     async with only_mover(members):
-        await _begin(members, child)
+        moving: Moving | Rescue
+        if can_be_rescued(child, members):
+            await _begin(members)
+            moving = Rescue(members, child, targets, scheduler.placed, report)
+        else:
+            await _begin(members, child)
+            moving = Moving(members, child, targets, scheduler.placed, report, goes_through=True)
         await read_draining(members)
         was_draining = name in members.draining
         await set_draining(members, name, True)
-        moving = Moving(members, child, targets, scheduler.placed, report, goes_through=True)
         try:
             await moving.run()
         except OSError:

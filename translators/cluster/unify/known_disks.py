@@ -237,6 +237,16 @@ async def accept(members: Members, name: str) -> None:
     members.generation += 1
 
 
+async def require_its_disk(members: Members, name: str, disk: Translator) -> None:
+    """EINVAL unless a node that is no member shows the disk of this child, in its present state."""
+    asking = members.own_call(dict.fromkeys((members.keys.disk_id, members.keys.milestone), 0))
+    (root,) = await fan_out((disk,), Translator.lookup, asking, ROOT_LOC)
+    id, notes = _id_of(members, root), Notes.read(members, await _on_namespace(members))
+    is_known = bool(id) and id == members.disks.get(name)
+    if not is_known or number_on_disk(members, root.reply.xdata) < notes.of(id):
+        raise fail(errno.EINVAL, f"{name}: {OLDER_DISK if is_known else ANOTHER_DISK} (bring the right disk back)")
+
+
 async def set_draining(members: Members, name: str, draining: bool, emptied: bool = False) -> None:
     """All clients read this within seconds (see schedulers.py). EINVAL: the disk has no id."""
     async with list_locked(members):

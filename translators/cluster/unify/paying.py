@@ -43,7 +43,12 @@ async def pay(members: Members) -> int:
         if last:
             break
         last, before = len(debts) == before, len(debts)
+        due = {debt.gfid for debt in debts.values() if not (debt.disk and members.is_away(debt.disk))}
+        if not due:  # after the drain of a failing disk there is one for each of its files
+            break
         for gfid, names in _by_object(debts).items():
+            if gfid not in due:
+                continue
             try:
                 await _pay_for(members, folder, gfid, {name: debts[name] for name in names})
             except OSError as error:
@@ -75,12 +80,12 @@ async def _pay_for(members: Members, folder: Gfid, gfid: Gfid, debts: dict[bytes
     targets = [debt.to for debt in debts.values() if debt.to is not None]
     async with locked(members, tuple(loc for loc in names if loc.parent in known)):
         entry = await _at(members, members.namespace, Loc(gfid))
-        for name, debt in debts.items():
+        for name, debt in sorted(debts.items(), key=lambda each: each[1].to is None):  # moves first
             for child in members.children_up:
                 if entry is not None and entry.is_dir:
                     await _make_directory(members, child, entry, targets)
                 if debt.at.name:
-                    await _put_right(members, child, gfid, debt.at, targets)
+                    await _put_right(members, child, debt, targets)
                 if entry is not None and (held := await _at(members, child, Loc(gfid))) is not None:
                     wanted = entry if entry.is_dir else merged(entry, held)
                     await child.setattr(members.own_call(), Loc(gfid), mode_and_owner(wanted))
@@ -105,13 +110,14 @@ async def _make_directory(members: Members, child: Translator, entry: Iatt, targ
             return
 
 
-async def _put_right(members: Members, child: Translator, gfid: Gfid, at: Loc, targets: Collection[Loc]) -> None:
+async def _put_right(members: Members, child: Translator, debt: Debt, targets: Collection[Loc]) -> None:
     """Move or remove an object that this child has at an old name. What stands at the new one is renamed: it may itself
     have to move, or to go, in the next round."""
+    gfid, at = debt.gfid, debt.at
     there = await _at(members, child, at)
     if there is None or there.gfid != gfid:
         return
-    if not targets and await _has_moved_on(members, child, gfid):
+    if debt.to is None and await _has_moved_on(members, child, gfid):
         await drop_old_copy(members, child, gfid, at)
         return
     if await is_at(members, members.namespace, gfid, at):

@@ -229,7 +229,7 @@ class Relocation:
             await self.source.inodelk(call, domain, Loc(self.gfid), command, Flock(type))
 
         try:
-            for domain in _domains_above(members.unify):
+            for domain in domains_above(members.unify):
                 held.append(domain)  # an unlock also withdraws a request that still waits
                 with anyio.move_on_after(MIRROR_SECONDS) as limit:
                     await members.tasks.start(lock(domain, LockCommand.WAIT, LockType.WRITE))
@@ -287,7 +287,7 @@ def _same(one: Iatt, other: Iatt) -> bool:
     return (one.size, one.mtime_ns, one.ctime_ns) == (other.size, other.mtime_ns, other.ctime_ns)
 
 
-def _domains_above(node: Translator) -> list[str]:
+def domains_above(node: Translator) -> list[str]:
     """The lock domains of the mirrors above: for changes, and for heals."""
     from volgraph.translators.cluster.afr import Afr  # here: many volumes have none
 
@@ -295,7 +295,7 @@ def _domains_above(node: Translator) -> list[str]:
     for parent in node.parents:
         if isinstance(parent, Afr):
             found += [parent.name, f"{parent.name}:self-heal"]
-        found += _domains_above(parent)
+        found += domains_above(parent)
     return found
 
 

@@ -53,7 +53,7 @@ from ..one_reply import reply_of_all, total_space
 from . import attributes, directory_heal, listing, moving, names, suspicion
 from .blame import tell_what_is_remembered
 from .copies_kept import has_too_few
-from .emptying import Moved, Report, balance, drain, undo_drain
+from .emptying import balance, drain, undo_drain
 from .glancing import glance
 from .hidden import listed, refuse_reserved
 from .holders import Found, asks_for_truth, find, iatt_for
@@ -64,6 +64,7 @@ from .looking_over import Finding, LookingOver, Spares
 from .members import Members
 from .milestones import pass_milestone, pass_milestones
 from .missed import place_of_record
+from .moved import Moved, Report
 from .new_files import Create, Mknod, Symlink
 from .one_place import OnePlace
 from .paying import is_at, pay

@@ -6,8 +6,8 @@ import errno
 import logging
 import os
 import shlex
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeAlias, TypeVar, cast
 
 import anyio
@@ -19,6 +19,7 @@ from volgraph.graph import (
     Event,
     Fd,
     Gfid,
+    Graph,
     ParentUp,
     ReadyReply,
     ReplyFuture,
@@ -117,6 +118,8 @@ class PosixLife(PosixSettings):
     """The directory was missing at the start, and a person can make it."""
     _ejected: Ejected | None = attrs.field(init=False, default=None, repr=False)
     """A person takes the disk out."""
+    _is_lent: bool = attrs.field(init=False, default=False, repr=False)
+    """Another node reads the directory."""
     _pulled_out: bool = attrs.field(init=False, default=False, repr=False)
     """The disk was pulled out while the brick was in use, so what was not fsynced may be lost."""
     _replaced_on: int | None = attrs.field(init=False, default=None, repr=False)
@@ -394,6 +397,8 @@ class PosixLife(PosixSettings):
 
     async def check_health(self) -> None:
         """Write to the brick and read it back; open the brick first if that has not worked yet. OSError."""
+        if self._is_lent:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS), self.directory)
         if self._ejected is not None:
             if not self._ejected.is_gone:
                 raise OSError(errno.ENODEV, EJECTED)
@@ -464,6 +469,30 @@ class PosixLife(PosixSettings):
         if self._pulled_out or not is_there:
             with suppress(OSError):
                 self._give_back(False)
+
+    # --- a person saves the files of a disk that can only be read ----------------------------------------------------
+
+    @property
+    def can_only_be_read(self) -> bool:
+        """Is that why the brick is down?"""
+        return self._absent.endswith(os.strerror(errno.EROFS))
+
+    @asynccontextmanager
+    async def opened_to_read(self) -> AsyncIterator[Translator]:
+        """A second node for the directory, which stands alone and so is up. This one stays down meanwhile, also if the
+        disk takes changes again: else programs would write what the caller is copying."""
+        self._is_lent = True
+        try:
+            await self._watch.checks.idle()
+            await self._worker.idle()
+            if not self._absent:
+                raise fail(errno.EAGAIN, f"{self.name} can be written again: type the command again")
+            with suppress(OSError):
+                await self._run_anyway(self._give_back, False)
+            async with Graph(attrs.evolve(self), self.seams) as graph:
+                yield graph.top
+        finally:
+            self._is_lent = False
 
     # --- a person takes the disk out ---------------------------------------------------------------------------------
 
@@ -565,7 +594,7 @@ class PosixLife(PosixSettings):
     def check_passed(self) -> None:
         """The brick has passed a health check. Meanwhile a person may have ejected its disk, and taken it back: then
         the next check opens it."""
-        if self._absent and self._opened is not None and self._ejected is None:
+        if self._absent and self._opened is not None and self._ejected is None and not self._is_lent:
             self._come_up()
 
     # --- stop --------------------------------------------------------------------------------------------------------

@@ -1,0 +1,188 @@
+"""Linux has made a disk of a pool read-only. `drain` copies its files to the other disks."""
+
+import errno
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import volgraph
+from tests.proofs.power_loss.failing_disk import HangingDisk
+from tests.translators.storage.sick import seams_with
+from volgraph.healing import drain, look_over
+from volgraph.health import health_of
+from volgraph.translators import Afr, Posix, Unify
+from volgraph.translators.storage.posix.read_only_disk import CHANGING_CALLS, CHANGING_FLAGS
+
+FILES = {f"/d/{number}": b"%d" % number * 3000 for number in range(6)}
+
+
+class ReadOnlyBelow(HangingDisk):
+    """`bad`: contents that cannot be read. `changes_left`: so many changes of the other disks, then each fails."""
+
+    refuses, bad, changes_left = True, b"", float("inf")
+
+    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+        changes = name in CHANGING_CALLS or (name == "open" and args[1] & CHANGING_FLAGS)
+        if changes and not self._is_below(args, more):
+            self.changes_left -= 1
+            if self.changes_left < 0:
+                raise OSError(errno.EPERM, "killed")
+        elif changes and self.refuses:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+        if self.bad and name.startswith("pread") and os.pread(args[0], len(self.bad), 0) == self.bad:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return call(*args, **more)
+
+
+def pool(disks: str = "ab") -> Unify:
+    children = [Posix(name, directory=os.path.abspath(name)) for name in disks]
+    return Unify("pool", children, namespace=Posix("n", directory=os.path.abspath("n")), scheduler="rr")
+
+
+@pytest.fixture(autouse=True)
+def filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """All files are on `a`."""
+    monkeypatch.chdir(tmp_path)
+    for name in "abn":
+        os.mkdir(name)
+    with volgraph.open_sync(pool("a")) as vol:
+        vol.mkdir("/d")
+        for name, data in FILES.items():
+            vol.write_bytes(name, data)
+    with volgraph.open_sync(pool()) as vol:
+        vol.listdir("/d")
+
+
+@contextmanager
+def failing(**how: Any) -> Iterator[Any]:
+    disk = ReadOnlyBelow("a")
+    with volgraph.open_sync(pool(), seams=seams_with(disk)) as vol:
+        vars(disk).update(how)
+        yield vol
+
+
+def drained(vol: Any) -> dict[str, str]:
+    """What stays, and why."""
+    return {each.path.decode(): each.why for each in vol._portal.call(drain, vol.graph, "a").left}
+
+
+def contents(vol: Any) -> dict[str, bytes]:
+    return {f"/d/{name}": vol.read_bytes(f"/d/{name}") for name in vol.listdir("/d")}
+
+
+def assert_tidy_when_it_is_back(expected: dict[str, bytes]) -> None:
+    with volgraph.open_sync(pool()) as vol:
+        assert contents(vol) == expected
+        assert vol._portal.call(look_over, vol.graph) == []
+    assert os.listdir("a/d") == []
+
+
+def test_all_files_are_saved_with_their_names_and_attributes() -> None:
+    with volgraph.open_sync(pool("a")) as vol:
+        vol.link("/d/0", "/second")
+        vol.symlink("d/1", "/link")
+        vol.setxattr("/d/2", "user.tag", b"red")
+        before = vol.stat("/d/2")
+    with failing() as vol:
+        lines = [each.line for each in vol._portal.call(health_of, vol.graph).commands]
+        assert lines[0] == "volgraph drain SPEC a"
+        assert drained(vol) == {}
+        assert "volgraph drain SPEC a" not in [each.line for each in vol._portal.call(health_of, vol.graph).commands]
+    shutil.rmtree("a")
+    with volgraph.open_sync(pool("b")) as vol:
+        assert contents(vol) == FILES
+        assert (vol.stat("/second").st_ino, vol.stat("/second").st_nlink) == (vol.stat("/d/0").st_ino, 2)
+        assert vol.read_bytes("/link") == FILES["/d/1"]
+        assert (vol.getxattr("/d/2", "user.tag"), vol.stat("/d/2").st_mtime_ns) == (b"red", before.st_mtime_ns)
+        assert vol._portal.call(health_of, vol.graph).verdict == "healthy"
+
+
+def test_what_programs_do_before_and_after_it_stays_when_the_disk_is_back() -> None:
+    expected = dict(FILES)
+    with failing() as vol:
+        vol.rename("/d/0", "/d/renamed")
+        vol.unlink("/d/1")
+        vol.chmod("/d/2", 0o600)
+        assert drained(vol) == {}
+        vol.write_bytes("/d/renamed", b"later")
+        vol.unlink("/d/3")
+        vol.rename("/d/4", "/d/5")
+    expected |= {"/d/renamed": b"later", "/d/5": FILES["/d/4"]}
+    assert_tidy_when_it_is_back({name: data for name, data in expected.items() if name[3:] not in "0134"})
+    assert os.stat("b/d/2").st_mode & 0o777 == 0o600
+
+
+def test_what_would_be_lost_with_the_disk_is_named() -> None:
+    Path("a/d/by-hand").write_text("a stray")
+    with failing(bad=FILES["/d/3"]) as vol:
+        left = drained(vol)
+        assert left.keys() == {"/d/3", "/d/by-hand"}
+        assert "cannot read it" in left["/d/3"]
+        assert "is empty" not in vol._portal.call(health_of, vol.graph).sentence
+    assert sorted(os.listdir("b/d")) == [*"01245"]
+    with volgraph.open_sync(pool()) as vol:
+        assert contents(vol) == FILES
+
+
+def test_a_disk_that_fails_while_the_volume_is_open() -> None:
+    disk = ReadOnlyBelow("a")
+    disk.refuses = False
+    with volgraph.open_sync(top := pool(), seams=seams_with(disk)) as vol:
+        assert contents(vol) == FILES
+        disk.refuses = True
+        vol._portal.call(top.children[0]._watch.look_again)
+        assert drained(vol) == {}
+        assert contents(vol) == FILES
+    assert_tidy_when_it_is_back(FILES)
+
+
+def test_an_old_state_of_the_disk_is_not_read() -> None:
+    os.system("cp -a a old")
+    with volgraph.open_sync(pool()) as vol:
+        vol.write_bytes("/d/0", b"later")
+    os.rename("a", "right")
+    os.rename("old", "a")
+    with failing() as vol, pytest.raises(OSError, match="it has old files"):
+        drained(vol)
+    assert os.listdir("b/d") == []
+
+
+def test_below_a_mirror_the_other_copy_counts() -> None:
+    os.mkdir("other")
+
+    def mirror() -> Afr:
+        return Afr("mirror", [pool(), Posix("other", directory=os.path.abspath("other"))])
+
+    with volgraph.open_sync(mirror()) as vol:
+        vol.heal(accept="other")
+    with volgraph.open_sync(mirror(), seams=seams_with(ReadOnlyBelow("a"))) as vol, pytest.raises(OSError) as caught:
+        drained(vol)
+    assert caught.value.errno == errno.ENOTCONN
+
+
+@pytest.mark.parametrize("then", ["again", "it is back"])
+def test_a_drain_that_is_cut_off_at_any_change(then: str) -> None:
+    with volgraph.open_sync(pool()) as vol:
+        for name in list(FILES)[1:]:
+            vol.unlink(name)
+    os.system("mkdir start && cp -a a b n start")
+    for changes in count():
+        with failing(changes_left=changes) as vol:
+            try:
+                is_done = not drained(vol)
+            except OSError:
+                is_done = False
+            vol.graph.seams.blocking.disk.changes_left = float("inf")
+        with failing() if then == "again" else volgraph.open_sync(pool()) as vol:
+            assert drained(vol) == {}, changes
+        assert_tidy_when_it_is_back({"/d/0": FILES["/d/0"]})
+        if is_done:
+            break
+        os.system("rm -r a b n && cp -a start/* .")
+    assert changes > 20

@@ -1,0 +1,234 @@
+"""`volgraph drain` for a disk that can only be read. Linux makes a failing disk so, and then it is away for the unify.
+
+The disk is opened beside the volume, and each file whose label names it is copied to another child. No program can
+write the file meanwhile. The copy counts from the moment when the label names it. A debt says that the old copy is to
+go, if its disk ever takes changes again.
+
+A drain that is killed leaves at most a second copy, which the next one finds equal, and takes.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TypeGuard
+
+import anyio
+import attrs
+
+from volgraph.graph import ROOT_GFID, Entry, Fd, Gfid, Iatt, Loc, Translator
+from volgraph.graph.lazy_attrs import define
+from volgraph.graph.whole_listing import entries_of
+from volgraph.translators.storage.posix import Posix
+
+from . import directory_heal
+from .copying import Copy
+from .debts import Debt, folder_of_debts, owe, read_debts
+from .hidden import STAGING, is_hidden
+from .holders import Found, found_at, object_or_none
+from .known_disks import require_its_disk
+from .labels import Label, label_of, set_label
+from .members import Members
+from .moved import NEXT_TARGET, ROUNDS, File, Left, Moved, Report
+from .paying import is_at
+from .relocating import CHANGED, Stays, domains_above
+from .same_files import have_same_bytes
+from .strays import in_free_place, is_of_disk
+from .transaction import change_names
+from .verdict import ABSENT, NO_ROOM, merged
+
+GIVE_UP = "heal --forget gives it up, with the disk"
+NOT_READ = f"the disk cannot read it: try fsck; {GIVE_UP}"
+NOT_USED = f"the volume does not use this file: copy it from the disk if you want it; {GIVE_UP}"
+
+
+def can_be_rescued(child: Translator, members: Members) -> TypeGuard[Posix]:
+    """Not below a mirror: its other copy has the files, and may have later ones."""
+    return isinstance(child, Posix) and child.can_only_be_read and not domains_above(members.unify)
+
+
+@define
+class Rescue:
+    """Copies the files of a child that is away to other children."""
+
+    members: Members
+    child: Posix
+    targets: Callable[[File], Awaitable[Sequence[Translator]]]
+    """Where a file may go, the best child first."""
+    placed: Callable[[Translator], object]
+    report: Report
+    moved: Moved = attrs.field(factory=Moved)
+    _disk: Translator = attrs.field(init=False)
+    """Reads the directory of the child."""
+    _left: dict[Gfid, Left] = attrs.field(factory=dict)
+
+    async def run(self) -> None:
+        """EINVAL: another disk stands in the place of the child."""
+        async with self.child.opened_to_read() as self._disk:
+            await require_its_disk(self.members, self.child.name, self._disk)
+            for _ in range(ROUNDS):  # a program may rename a file past the walk
+                if not await self._move_all():
+                    break
+            self.moved.left += [*self._left.values(), *await self._still_there()]
+
+    async def _move_all(self) -> bool:
+        """False if there was nothing to move."""
+        files = [names for gfid, names in (await self._files()).items() if gfid not in self._left]
+        self.moved.total = self.moved.files + sum(map(len, files))
+        self.moved.total_bytes = self.moved.bytes + sum(names[0].size for names in files)
+        for names in files:
+            try:
+                self.placed(await self._move(names))
+                self.moved.files += len(names)
+            except (Stays, OSError) as error:
+                self.members.require_up(self.members.namespace)
+                if str(error) != CHANGED:
+                    self._left[names[0].gfid] = Left(names[0].path, getattr(error, "strerror", None) or str(error))
+            self.report(self.moved)
+        return bool(files)
+
+    async def _files(self) -> dict[Gfid, list[File]]:
+        """The files of the child, each with its names. The namespace tells them: the disk has missed renames, and may
+        be unable to list a directory."""
+        members, files = self.members, dict[Gfid, list[File]]()
+        for loc, path, iatt in await self._names_on(members.namespace):
+            found = None if iatt is None else await self._found(iatt.gfid)
+            if found is not None and found.is_dir:
+                with suppress(OSError):
+                    await directory_heal.compare(members, loc, found.iatt)
+            elif found is not None and found.is_away:
+                # A file without a label may be on any disk that is away.
+                label = found.label or Label(members.disk_of(self.child))
+                if label.disk == members.disk_of(self.child):
+                    files.setdefault(found.gfid, []).append(File(loc, path, found.gfid, label.size, found.iatt.nlink))
+        return files
+
+    async def _still_there(self) -> list[Left]:
+        """What else would be lost with the disk."""
+        members, left, told = self.members, list[Left](), {each.path for each in self._left.values()}
+        owed = set[Gfid]()
+        with suppress(FileNotFoundError):
+            owed = {debt.gfid for debt in (await read_debts(members, await folder_of_debts(members))).values()}
+        for _, path, iatt in await self._names_on(self._disk):
+            if path in told or (iatt is not None and (iatt.is_dir or iatt.gfid in self._left)):
+                continue
+            if iatt is None or iatt.gfid not in owed:
+                left.append(Left(path, NOT_USED))
+            elif (found := await self._found(iatt.gfid)) is not None and found.holder is None:
+                left.append(Left(path, CHANGED))
+        return left
+
+    async def _names_on(self, node: Translator) -> list[tuple[Loc, bytes, Iatt | None]]:
+        """Each with its path; a directory before what is in it."""
+        names, todo = list[tuple[Loc, bytes, Iatt | None]](), [(ROOT_GFID, b"")]
+        while todo:
+            directory, above = todo.pop()
+            entries = list[Entry]()
+            try:
+                await entries_of(node, self.members.own_call(), directory, attributes=True, into=entries)
+            except OSError as error:
+                if node is self._disk:
+                    self._left[directory] = Left(above or b"/", NOT_READ)
+                elif error.errno not in ABSENT:
+                    raise
+            for entry in entries:
+                loc, path, iatt = Loc(parent=directory, name=entry.name), above + b"/" + entry.name, entry.iatt
+                if not (is_hidden(loc) or loc == STAGING or (iatt is None and is_of_disk(loc))):
+                    names.append((loc, path, iatt))
+                    todo += [(iatt.gfid, path)] if iatt is not None and iatt.is_dir else []
+        return names
+
+    async def _found(self, gfid: Gfid) -> Found | None:
+        """None: a program has removed it."""
+        try:
+            return await found_at(self.members, self.members.own_call(), Loc(gfid))
+        except OSError as error:
+            if error.errno not in ABSENT:
+                raise
+            return None
+
+    # --- one file ----------------------------------------------------------------------------------------------------
+
+    async def _move(self, names: Sequence[File]) -> Translator:
+        """Returns the child that has taken the file. `Stays`."""
+        members, gfid, refusals = self.members, names[0].gfid, list[OSError]()
+        try:
+            iatt = (await self._disk.lookup(members.own_call(), Loc(gfid))).iatt
+        except OSError:
+            raise Stays(NOT_READ) from None
+        if await label_of(members, gfid) is None:  # else programs would take an unfinished copy for the file
+            await set_label(members, gfid, self.child, iatt)
+        for child in members.children_up:
+            if await is_at(members, child, gfid, Loc(gfid)):
+                if iatt.is_file and not await have_same_bytes(members, self._disk, gfid, child, gfid):
+                    raise Stays(f"{child.name} has another version of it: keep one, and remove the other on its disk")
+                await self._switch(names, child)
+                return child
+        for target in await self.targets(names[0]):
+            before = self.moved.bytes
+            try:
+                await self._copy(names, iatt, target)
+                return target
+            except OSError as error:
+                self.moved.bytes = before
+                if error.errno not in NO_ROOM:
+                    await self._require_readable(iatt)
+                if error.errno not in NEXT_TARGET:
+                    raise
+                refusals.append(error)
+        raise refusals[0]
+
+    async def _require_readable(self, iatt: Iatt) -> None:
+        try:
+            if iatt.is_file:
+                await have_same_bytes(self.members, self._disk, iatt.gfid, self._disk, iatt.gfid)
+        except OSError:
+            raise Stays(NOT_READ) from None
+
+    async def _copy(self, names: Sequence[File], iatt: Iatt, target: Translator) -> None:
+        copy = await Copy.begin(self.members, iatt.gfid, self._disk, target, self._copied)
+        try:
+            if iatt.is_file:
+                await copy.catch_up(iatt.size)
+                if not copy.is_whole:
+                    raise Stays(NOT_READ)
+            found = await self._found(iatt.gfid)
+            await copy.take_attributes(iatt if found is None else merged(found.entry.iatt, iatt))
+            await copy.sync()
+            await self._switch(names, target, copy.staged)
+        finally:
+            copy.close()
+            with anyio.CancelScope(shield=True), suppress(OSError):
+                await target.unlink(self.members.own_call(), copy.staged)
+
+    def _copied(self, count: int) -> None:
+        self.moved.bytes += count
+        self.report(self.moved)
+
+    def _switch(self, names: Sequence[File], target: Translator, staged: Loc | None = None) -> Awaitable[None]:
+        """Give the copy the names of the file, and let the label name it. Both are synced: after a loss of power the
+        old copy must not count again, as programs may have written the new one."""
+        members, gfid, locs = self.members, names[0].gfid, tuple(file.loc for file in names)
+        call = members.own_call()
+
+        async def work() -> None:
+            for loc in locs:
+                found = await object_or_none(members, call, loc)
+                if found is None or found.gfid != gfid or found.entry.iatt.nlink != len(locs):
+                    raise Stays(CHANGED)
+            for loc in locs:
+                await owe(members, Debt(gfid, members.disk_of(self.child), loc))
+                if not await is_at(members, target, gfid, loc):
+                    await in_free_place(members, target, loc, partial(target.link, call, Loc(gfid), loc))
+            if staged is not None:
+                await target.unlink(call, staged)
+            iatt = (await target.lookup(call, Loc(gfid))).iatt
+            if iatt.is_file:
+                await target.fsync(call, Fd(gfid, os.O_RDWR), 0)
+            await set_label(members, gfid, target, iatt)
+            if iatt.is_file:
+                await members.namespace.fsync(call, Fd(gfid, os.O_RDWR), 0)
+
+        return members.tasks.start(change_names(members, locs, work))
