@@ -80,8 +80,35 @@ def test_a_damaged_file_is_no_stray() -> None:
     (disk := DamagedDisk()).damage(one_on("a"))
     with volgraph.open_sync("p.vol", seams=seams_with(disk)) as vol:
         (found,) = vol._portal.call(look_over, vol.graph)
+        with pytest.raises(OSError, match="repair it with fsck"):
+            vol.read_bytes(found.path)
     assert (found.kind, found.children) == ("failed", ("a",))
     assert "fsck" in found.note
+    assert main(["status", "--check", "p.vol"]) != 0
+    assert main(["heal", "p.vol"]) == 0  # the disk is repaired
+    assert main(["status", "--check", "p.vol"]) == 0
+
+
+def test_disks_of_two_mirrored_pools_that_are_swapped(capsys: pytest.CaptureFixture[str]) -> None:
+    def swap() -> None:
+        for old, new in (("a", "aside"), ("c", "a"), ("aside", "c")):
+            os.rename(old, new)
+
+    for name in "cdm":
+        os.mkdir(name)
+    other = POOL.replace("volume pool", "volume other").replace("namespace n", "namespace m").replace("a b", "c d")
+    mirror = "volume both\n  type cluster/afr\n  subvolumes pool other\nend-volume\n"
+    Path("p.vol").write_text(bricks(*"abncdm") + POOL + other + mirror)
+    assert main(["heal", "--accept", "other", "p.vol"]) == 0
+    swap()
+    capsys.readouterr()
+    assert main(["heal", "--accept", "a", "p.vol"]) == 1
+    assert "a: it has a disk of other (mount each disk at its own place" in capsys.readouterr().err
+    main(["status", "p.vol"])
+    assert "--accept" not in capsys.readouterr().out
+    swap()
+    assert main(["status", "--check", "p.vol"]) == 0
+    assert_whole()
 
 
 def test_the_disk_of_the_names_is_not_taken_for_one_with_files(capsys: pytest.CaptureFixture[str]) -> None:

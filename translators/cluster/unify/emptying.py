@@ -31,7 +31,7 @@ from volgraph.graph.whole_listing import entries_of
 from . import directory_heal
 from .copies_kept import copies_kept
 from .copying import clear_staging
-from .found_by_fsck import DAMAGED_THERE, found_by_fsck, is_damaged
+from .found_by_fsck import found_by_fsck, is_damaged
 from .hidden import STAGING
 from .holders import entry_at
 from .known_disks import note_too_few_copies, read_draining, set_draining
@@ -47,7 +47,7 @@ from .rescuing import Rescue, can_be_rescued
 from .schedulers import Scheduler
 from .strays import is_of_disk
 from .transaction import read_settled
-from .verdict import ABSENT
+from .verdict import ABSENT, DAMAGED_THERE
 
 AT_ONCE = 4
 """How many files are on their way at the same time."""

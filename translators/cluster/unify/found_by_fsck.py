@@ -15,8 +15,6 @@ from .hidden import LOST_AND_FOUND
 from .members import Members
 from .paying import is_at
 
-DAMAGED_THERE = "the disk finds it damaged: unmount the disk, repair it with fsck, and mount it again"
-
 
 async def is_damaged(members: Members, child: Translator, loc: Loc) -> bool:
     """Does the object wait for fsck?"""

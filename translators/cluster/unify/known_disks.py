@@ -9,6 +9,7 @@ children. They are compared each time that a member comes up:
 | has an id, and an old milestone | has the id | is kept out until a person accepts it (see milestones.py) |
 | has an id, and is one disk of a mirror | has the id under another name | is kept out until a person accepts it |
 | has no id, but one of its copies has | has that id | takes over the id (see twins.py) |
+| has the id of another unify of the spec | has the name | is kept out, and cannot be accepted: two disks are swapped |
 | has no id, or another one | has the name | is kept out until a person accepts it: not mounted, or replaced |
 | has no id, or another one | lacks the name | is new, and gets an id |
 
@@ -32,6 +33,7 @@ from volgraph.graph import (
     State,
     Translator,
     Xdata,
+    children_first,
     fail,
     fan_out,
 )
@@ -45,10 +47,12 @@ from .lost_namespace import is_empty
 from .members import Members
 from .milestones import Notes, begin_ahead, find_older, number_on_disk, tell
 from .mirror_copies import is_one_of_several_copies, second_copies
+from .own_keys import OwnKeys
 from .twins import take_over_id
 
 NOT_MOUNTED = "its disk is not mounted or was replaced"
 ANOTHER_DISK = "another disk stands in its place"
+OF_OTHER_POOL = "it has a disk of "
 SAME_DISK = "it has the same disk as "
 OLDER_DISK = "its disk was restored or replaced by an old copy: it has old files"
 SAME_MIRROR = "it is a copy of the same mirror as "
@@ -164,10 +168,27 @@ async def recognise(members: Members) -> None:
             roots = await _read(members)  # another client may have changed the list, or passed a milestone
             await _refuse_older_namespace(members, roots)
             known, verdict = await _enter(members, roots)
+    for name in [name for name, why in verdict.kept_out.items() if why == NOT_MOUNTED]:
+        verdict.kept_out[name] = await _of_other_pool(members, name) or NOT_MOUNTED
     members.keep_out({**dict.fromkeys(roots.older_disks, OLDER_DISK), **verdict.kept_out, **roots.troubles})
     members.disks = {disk.name: disk.id for disk in known or ()}
     _note_drained(members, known or ())
     members.all_asked = not roots.troubles
+
+
+async def _of_other_pool(members: Members, name: str) -> str:
+    """Why a child without an id is kept out, if another unify of the spec has given one to its disk. Else ""."""
+    unify, child = members.unify, members.by_name[name]
+    top = unify
+    while top.parents:
+        top = top.parents[0]
+    others = [node for node in children_first(top) if type(node) is type(unify) and child not in children_first(node)]
+    keys = {OwnKeys(node.name).disk_id: node.name for node in others if node not in children_first(child)}
+    if not keys:
+        return ""
+    (root,) = await fan_out((child,), Translator.lookup, members.own_call(dict.fromkeys(keys, 0)), ROOT_LOC)
+    told = (root.reply.xdata or {}) if root.ok else {}
+    return next((OF_OTHER_POOL + other for key, other in keys.items() if told.get(key)), "")
 
 
 async def _with_twins(members: Members, roots: Roots) -> Roots:
@@ -200,6 +221,8 @@ def next_step(name: str, why: str) -> str:
     """What a person does about a child that is kept out."""
     if why in (NOT_MOUNTED, ANOTHER_DISK, OLDER_DISK):
         return f"bring the right disk back; to use this one in its place: heal --accept {name}"
+    if why.startswith(OF_OTHER_POOL):
+        return f"mount each disk at its own place; if this disk is to change its pool, give {name} an empty directory"
     if why.startswith(ONE_COPY):
         return f"write the mirror in the spec again; to use this disk alone for good: heal --accept {name}"
     if why.startswith(SAME_DISK):
@@ -216,7 +239,8 @@ async def accept(members: Members, name: str) -> None:
         known, found, troubles = roots.known or (), roots.found, roots.troubles
         if name not in found:
             raise fail(errno.ENOTCONN, f"{name} is away{f': {troubles[name]}' if name in troubles else ''}")
-        if (why := judge(known, found).kept_out.get(name, "")).startswith(SAME_DISK):
+        why = judge(known, found).kept_out.get(name, "")
+        if why.startswith(SAME_DISK) or (why == NOT_MOUNTED and (why := await _of_other_pool(members, name))):
             raise fail(errno.EINVAL, f"{name}: {why} ({next_step(name, why)})")
         await _refuse_older_namespace(members, roots)
         if judge(known, found).renamed.get(found[name]) == name:  # one disk of a mirror

@@ -30,7 +30,7 @@ from . import directory_heal
 from .adopting import adopt_copy, adopt_directory, adopt_file, holder_of_original, present_ones_first
 from .blame import remembered
 from .copying import clear_staging
-from .found_by_fsck import DAMAGED_THERE, found_by_fsck, is_damaged
+from .found_by_fsck import found_by_fsck, is_damaged
 from .hidden import STAGING, is_hidden
 from .holders import find
 from .known_disks import note_doubles, note_lost, note_too_few_copies, nothing_is_lost
@@ -47,7 +47,7 @@ from .same_files import difference
 from .saved_anew import follow_saved_file, is_saved_anew
 from .strays import free_names, is_of_disk
 from .transaction import read_settled
-from .verdict import ABSENT
+from .verdict import ABSENT, DAMAGED_THERE
 
 log = logging.getLogger("volgraph.unify")
 
@@ -178,6 +178,9 @@ class LookingOver:
         if self.change and (self._too_few or (is_complete and "failed" not in kinds)):
             with suppress(OSError):
                 await note_too_few_copies(members, bool(self._too_few))
+        if self.change and any(each.note == DAMAGED_THERE for each in self.found):
+            with suppress(OSError):
+                await note_lost(members)
         if is_complete and kinds.isdisjoint(("lost", "failed")):
             with suppress(OSError):
                 await nothing_is_lost(members)

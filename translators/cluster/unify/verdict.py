@@ -10,6 +10,7 @@ import stat
 from collections.abc import Iterable, Sequence
 
 from volgraph.graph import Gfid, Iatt, LookedUp, Outcome, Xdata, fail
+from volgraph.graph.errors import DAMAGED
 
 ABSENT = frozenset((errno.ENOENT, errno.ESTALE, errno.ENOTDIR))
 """The errnos of a node that lacks an object. ENOTDIR: the node has a file in the place of the object's directory."""
@@ -23,6 +24,8 @@ one, and gets it later."""
 
 SET_ID = stat.S_ISUID | stat.S_ISGID
 """A write takes these bits from a file, and only its holder sees the write. So a file has them only if both have."""
+
+DAMAGED_THERE = "the disk finds it damaged: unmount the disk, repair it with fsck, and mount it again"
 
 PARENT_LOCKS = "glusterfs.parent-entrylk"
 
@@ -81,7 +84,8 @@ def require_sure(outcomes: Iterable[Outcome[LookedUp]]) -> None:
     if down:
         raise fail(errno.ENOTCONN, f"down, and may have the object: {', '.join(down)}")
     for outcome in unsure:
-        raise fail(errno.EIO, f"{outcome.child.name}: {outcome.error}") from outcome.error
+        why = DAMAGED_THERE if outcome.errno in DAMAGED else outcome.error
+        raise fail(errno.EIO, f"{outcome.child.name}: {why}") from outcome.error
 
 
 def of_same_type(entry: Iatt, holder: Outcome[LookedUp]) -> LookedUp:
