@@ -15,6 +15,7 @@ import os
 from collections.abc import Iterator
 from contextlib import suppress
 from struct import Struct
+from typing import Any
 
 from volgraph.graph import NULL_GFID, Call, Fd, Gfid, Translator
 from volgraph.graph.in_full import write_in_full
@@ -23,6 +24,8 @@ from .hidden import JOURNAL
 
 RECORD_BYTES = 1024
 """The room of a record: an intent has two names at most."""
+ERASE_SECONDS = 0.5
+"""How long the record of a complete change stays at most."""
 _HEAD = Struct(">16sH")
 """The object, and the length of its intent, which follows."""
 _EMPTY = _HEAD.pack(NULL_GFID, 0)
@@ -41,6 +44,9 @@ class Journal:
         """By object, the number of its record."""
         self._free: list[int] = []
         self._numbers = itertools.count()
+        self._shared = -1
+        """The number of the record of `write_at_once`, if there is one."""
+        self._is_shared_used = self._will_erase = False
 
     @property
     def is_open(self) -> bool:
@@ -49,7 +55,10 @@ class Journal:
 
     async def add(self, gfid: Gfid, intent: bytes) -> bool:
         """False if the journal cannot be written: then the intent has to stand on the object."""
-        place = self._free.pop() if self._free else next(self._numbers)
+        self._erase_shared()
+        if self._is_shared_used:  # it may be about this object, and of two records the next program would take any
+            return False
+        place = self._free_place()
         self._places[gfid], self.under_way[gfid] = place, intent
         try:
             file = self._file or await self._made()
@@ -58,11 +67,17 @@ class Journal:
                 await self.remove(gfid)  # with the rest of an older record, this part could pass for another intent
                 return False
         except OSError as error:
-            if error.errno == errno.EBADF and self._file is not None:  # the namespace was down since it was opened
-                self._file = Fd(self._file.gfid, os.O_RDWR)
+            self._learn_from(error)
             self.drop(gfid)
             return False
         return True
+
+    def _free_place(self) -> int:
+        return self._free.pop() if self._free else next(self._numbers)
+
+    def _learn_from(self, error: OSError) -> None:
+        if error.errno == errno.EBADF and self._file is not None:  # the namespace was down since it was opened
+            self._file = Fd(self._file.gfid, os.O_RDWR)
 
     async def _made(self) -> Fd:
         file, call = Fd(flags=os.O_RDWR), self._call.with_xdata({"gfid-req": self._unify.seams.new_gfid()})
@@ -87,6 +102,49 @@ class Journal:
         if self.under_way.pop(gfid, None) is not None:
             self._free.append(self._places.pop(gfid))
 
+    # --- changes in which nothing waits (see at_once.py) --------------------------------------------------------------
+
+    def write_at_once(self, gfid: Gfid, intent: bytes) -> bool:
+        """False: it was not written. One such change follows the other, so they share a record.
+
+        It is erased a moment later, as the next one mostly overwrites it before. Meanwhile it does no more harm than
+        one that a loss of power has left: the next program finds nothing left to do.
+        """
+        if self._file is None:
+            return False
+        if not self._will_erase:
+            self._will_erase = True
+            self._unify.tasks.start_daemon(self._erase_soon())
+        if self._shared < 0:
+            self._shared = self._free_place()
+        self._is_shared_used = True
+        return self._write_shared(_HEAD.pack(gfid, len(intent)) + intent)
+
+    def keep(self, gfid: Gfid, intent: bytes) -> None:
+        """Such a change has failed in the middle: the record is its own from now on."""
+        self._places[gfid], self.under_way[gfid] = self._shared, intent
+        self._shared, self._is_shared_used = -1, False
+
+    def _write_shared(self, record: bytes) -> bool:
+        assert self._file is not None
+        try:
+            written: Any = self._namespace.writev(self._call, self._file, record, self._shared * RECORD_BYTES)
+        except OSError as error:
+            self._learn_from(error)
+            return False
+        return bool(written.value.count == len(record))
+
+    def _erase_shared(self) -> None:
+        if self._is_shared_used:
+            self._is_shared_used = not self._write_shared(_EMPTY)
+
+    async def _erase_soon(self) -> None:
+        await self._unify.seams.clock.sleep(ERASE_SECONDS)
+        self._will_erase = False
+        self._erase_shared()
+
+    # --- the start and the end of a program ---------------------------------------------------------------------------
+
     async def left(self) -> list[tuple[Gfid, bytes]] | None:
         """What a program has left that died; None if there is no journal but the own one."""
         if self._file is not None:
@@ -109,6 +167,7 @@ class Journal:
         """The program ends. If a change could not be completed, the next one has to know of it."""
         if self._file is None:
             return
+        self._erase_shared()
         self._namespace.release(self._file)
         if not self.under_way:
             with suppress(OSError):

@@ -17,6 +17,7 @@ MOVED_KEY = "trusted.volgraph.moved"
 
 _LABEL = struct.Struct(">B16sQq")
 _VERSION = 1
+START_BYTES = 17
 _TIME_MAX = (1 << 63) - 1
 
 
@@ -49,10 +50,9 @@ class Label:
         )
 
 
-def disk_in_label(value: object) -> str:
-    """`Label.disk` alone, for the many files of a listing. "" where `Label.of` is None."""
-    raw = value if isinstance(value, (bytes, bytearray, memoryview)) else b""
-    return raw[1:17].hex() if len(raw) == _LABEL.size and raw[0] == _VERSION else ""
+def start_of_label(disk: str) -> bytes:
+    """The first `START_BYTES` of each label that names this disk. A listing has too many to decode them."""
+    return Label(disk).encode()[:START_BYTES]
 
 
 @lru_cache(maxsize=1024)

@@ -19,18 +19,20 @@ from volgraph.graph import (
     Entry,
     Fd,
     Gfid,
+    Iatt,
     Loc,
-    LookedUp,
     ReadyReply,
     Translator,
+    Xdata,
     fan_out,
     wind,
 )
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.whole_listing import LISTING_BYTES
+from volgraph.translators.storage.posix import Posix
 
 from .hidden import listed
-from .labels import disk_in_label
+from .labels import START_BYTES, start_of_label
 from .members import Members, for_one_node
 from .verdict import merged, only_holder
 
@@ -72,22 +74,23 @@ async def readdirp(members: Members, call: Call, fd: Fd, size: int, offset: int)
         asked = [(each.entry, _asked(members, asking, fd.gfid, each)) for each in left[start : start + AT_ONCE_MAX]]
         for entry, answers in asked:
             await _take(entry, answers)
+    leases = {child: members.leases.known_since(child, since) for child in set(labelled.values())}
     for entry in page.entries if labelled else ():
-        if entry.iatt is not None and entry.iatt.gfid in labelled:
+        if entry.iatt is not None and (holder := labelled.get(entry.iatt.gfid)) is not None:
             state = members.inodes[entry.iatt.gfid]
-            state.lease, state.only_listed = members.leases.known_since(labelled[entry.iatt.gfid], since), True
+            state.lease, state.only_listed = leases[holder], True
     return page
 
 
 def _take_labels(members: Members, entries: Sequence[Entry]) -> dict[Gfid, Translator]:
     """The holders of the files of which none is known yet. Also of a file that is moving, the label names the copy that
     counts."""
-    by_disk = {disk: child for child in _taking_part(members) if (disk := members.disk_of(child))}
+    by_disk = {start_of_label(disk): child for child in _taking_part(members) if (disk := members.disk_of(child))}
     holders, key = dict[Gfid, Translator](), members.keys.label
     for entry in entries:
         if (told := entry.xdata) and key in told:
             entry.xdata = members.without_own(told) if len(told) > 1 else None
-            holder = by_disk.get(disk_in_label(told[key]))
+            holder = by_disk.get(label[:START_BYTES]) if type(label := told[key]) is bytes else None
             if holder is not None and entry.iatt is not None and members.known_lease(entry.iatt.gfid) is None:
                 holders[entry.iatt.gfid] = holder
     return holders
@@ -100,22 +103,27 @@ def _from_own_disks(
 
     Each is asked for by its name, as a person may have saved another file there. Such a disk mostly answers at once."""
     left, known_lease, own_disks = list[Wanted](), members.known_lease, members.own_disks
+    bricks = {child: child.plain_brick if isinstance(child, Posix) and not call.xdata else None for child in own_disks}
     for entry in entries:
         iatt = entry.iatt
         if iatt is None or iatt.st.st_mode & _KIND == S_IFDIR:
             continue  # the namespace's attributes are enough
-        lease = known_lease(iatt.gfid)
-        holder = labelled.get(iatt.gfid) if lease is None else lease.place
+        holder = labelled.get(iatt.gfid)
+        if holder is None and (lease := known_lease(iatt.gfid)) is not None:
+            holder = lease.place
         if holder is None or holder not in own_disks:
             left.append(Wanted(entry, holder))
+            continue
+        if (brick := bricks[holder]) and (file := brick.file_at(directory, entry.name, iatt.gfid)):
+            _give(entry, file, None)
             continue
         try:
             answer = holder.stat(call, Loc(NULL_GFID, directory, entry.name))
         except OSError:
-            _give(entry, None)
+            _give(entry, None, None)
             continue
         if isinstance(answer, ReadyReply):
-            _give(entry, answer.value)
+            _give(entry, answer.value.iatt, answer.value.xdata)
         else:
             left.append(Wanted(entry, holder, members.tasks.coming(answer)))
     return left
@@ -185,13 +193,13 @@ async def _take(entry: Entry, answers: Answers[Any]) -> None:
     with suppress(OSError):
         holder = only_holder(entry.iatt.gfid, outcomes)
         held = None if holder is None else holder.value
-    _give(entry, held)
+    _give(entry, *((None, None) if held is None else (held.iatt, held.xdata)))
 
 
-def _give(entry: Entry, held: LookedUp | Attributes | None) -> None:
+def _give(entry: Entry, held: Iatt | None, xdata: Xdata | None) -> None:
     """Give an entry the attributes of its file; none if the holder has another object at its name."""
     iatt = entry.iatt
-    if iatt is None or held is None or held.iatt.gfid != iatt.gfid or (held.iatt.st.st_mode ^ iatt.st.st_mode) & _KIND:
+    if iatt is None or held is None or held.gfid != iatt.gfid or (held.st.st_mode ^ iatt.st.st_mode) & _KIND:
         entry.iatt = entry.xdata = None
     else:
-        entry.iatt, entry.xdata = merged(iatt, held.iatt), held.xdata
+        entry.iatt, entry.xdata = merged(iatt, held), xdata

@@ -17,6 +17,7 @@ from volgraph.graph.graph import children_first, reached_only_through
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.seams import Clock
 from volgraph.graph.tasks import Tasks
+from volgraph.translators.storage.posix import Posix
 
 from .journal import Journal
 from .leases import Lease, Leases
@@ -124,6 +125,11 @@ class Members:
     def is_alone(self) -> bool:
         """Do all changes on the members go through this unify? Then nothing that it knows can be outdated."""
         return reached_only_through(self.unify) and not any(node.remote for node in children_first(self.unify))
+
+    @cached_property
+    def answer_at_once(self) -> bool:
+        """Is every member a disk of this program's own whose fops never wait?"""
+        return self.is_alone and all(type(node) is Posix and not node.works_apart for node in self.nodes)
 
     @cached_property
     def own_disks(self) -> Collection[Translator]:

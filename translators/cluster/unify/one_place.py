@@ -91,8 +91,8 @@ class OnePlace(Translator):
 
     def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Awaitable[Data]:
         state: Opened | None = fd.slots.get(self)
-        if state is not None and state.lease.held:
-            answer = state.lease.place.readv(call, fd, size, offset, flags)
+        if state is not None and (lease := state.lease).held:
+            answer = lease.place.readv(call, fd, size, offset, flags)
             if isinstance(answer, ReadyReply):
                 return answer
             return self._counted_read(answer, call, fd, size, offset, flags)
@@ -109,11 +109,11 @@ class OnePlace(Translator):
 
     def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Awaitable[Written]:
         state: Opened | None = fd.slots.get(self)
-        if state is not None and state.lease.held:
+        if state is not None and (lease := state.lease).held:
             if not state.noted:
                 state.noted = True
                 self.members.written.add(fd.gfid)
-            answer = state.lease.place.writev(call, fd, data, offset, flags)
+            answer = lease.place.writev(call, fd, data, offset, flags)
             if isinstance(answer, ReadyReply):
                 return answer
             return self._counted_write(answer, call, fd, data, offset, flags)

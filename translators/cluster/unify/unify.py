@@ -35,6 +35,7 @@ from volgraph.graph import (
     Made,
     NewAttributes,
     ParentUp,
+    ReadyReply,
     Removed,
     Renamed,
     Space,
@@ -51,6 +52,7 @@ from volgraph.translators.storage.missed_record import is_meant
 from ..file_names import why_it_misleads
 from ..one_reply import reply_of_all, total_space
 from . import attributes, directory_heal, listing, moving, names, suspicion
+from .at_once import create_at_once
 from .blame import tell_what_is_remembered
 from .copies_kept import has_too_few
 from .emptying import balance, drain, undo_drain
@@ -445,6 +447,10 @@ class Unify(OnePlace):
 
     def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:
         refuse_reserved(call, loc)
+        if (members := self.members).answer_at_once:
+            members.change.resolve(None)
+            if (made := create_at_once(members, self._scheduler, call, loc, flags, mode, umask, fd)) is not None:
+                return ReadyReply(made)
         new = Create(self.members, self._scheduler, call, loc, flags, mode, umask, fd)
         return self._change(change_names(self.members, (loc,), new.make))
 

@@ -11,7 +11,7 @@ from functools import partial
 
 import attrs
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, fail
 from volgraph.graph.disk import Disk
 from volgraph.graph.keys import MOVED_BY_FSCK, MOVED_BY_HAND_KEY
 from volgraph.graph.lazy_attrs import define
@@ -241,6 +241,22 @@ class Brick:
         elif handle is None and self._has_name_elsewhere(gfid, st):
             found.gfid = gfid
         return found
+
+    def file_at(self, parent: Gfid, name: bytes, gfid: Gfid) -> Iatt | None:
+        """The attributes of a file that is expected at a name, if its handle shows that it stands there. That saves
+        reading its gfid. None: a lookup has to tell what is there."""
+        try:
+            st = self.disk.stat(name, dir_fd=self.directory(parent), follow_symlinks=False)
+            if st.st_dev != self.device:
+                return None
+            if self.remembered(st) != gfid:
+                handle = self.handles.stat(gfid)
+                if handle is None or handle.st_ino != st.st_ino:
+                    return None
+                self.learn(gfid, st)
+        except OSError:
+            return None
+        return Iatt(gfid, st, 1)
 
     def _of_one_object(self, error: OSError, subject: str) -> OSError:
         """The error for an object that the disk cannot look at. Some file systems say EIO of a single damaged one. If

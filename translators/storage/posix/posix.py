@@ -39,6 +39,7 @@ from volgraph.graph import (
 )
 
 from .attributes import AttributeFops
+from .brick import Brick
 from .client_times import ClientTimes
 from .contents import ContentFops
 from .glancing import Glancing
@@ -162,6 +163,12 @@ class Posix(PosixLife):
 
     def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
         return self.glancing.glance(call, loc, path)
+
+    @property
+    def plain_brick(self) -> Brick | None:
+        """The brick, if another node may ask it for attributes: it is up, never waits, and keeps no client times."""
+        is_plain = type(self) is Posix and not (self.absent or self.works_apart) and self.times.never_existed
+        return self.brick if is_plain else None
 
     def lookup(self, call: Call, loc: Loc) -> Awaitable[LookedUp]:
         return self.names.lookup(call, loc)

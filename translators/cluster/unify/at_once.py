@@ -1,0 +1,66 @@
+"""A create where all members are disks that answer at once. The steps are those of new_files.py. But nothing else runs
+between them, so they need no task and no lock: that takes a tenth less time.
+
+If a step fails, it is undone, and new_files.py begins anew: only that file knows what to do about an error.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from stat import S_IFREG
+from typing import Any
+
+from volgraph.graph import Call, Fd, Gfid, Loc, Made, Translator
+
+from .intents import intent_to_make
+from .labels import label_of_new_file
+from .leases import Lease
+from .members import Members
+from .new_files import NOT_ENTERED, wanted_gfid
+from .schedulers import Scheduler
+from .using import opened_under
+from .verdict import ABSENT, merged
+
+
+def create_at_once(
+    members: Members, scheduler: Scheduler, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd
+) -> Made | None:
+    """None: it was not done, and nothing is left of it."""
+    leases, journal = members.leases, members.journal
+    if not (members.knows_its_disks and leases.has_all) or members.own_locks.is_taken((loc.parent, loc.name)):
+        return None
+    children = scheduler.known_order(loc)
+    if not children or not (disk := members.disks.get(children[0].name)):
+        return None
+    child, gfid, intent = children[0], wanted_gfid(call), intent_to_make(loc)
+    if not journal.write_at_once(gfid, intent):
+        return None
+    entering = call.with_xdata({"gfid-req": gfid, members.keys.label: label_of_new_file(disk)})
+    entry: Any = None  # this and `made` are each a `ReadyReply`
+    try:
+        entry = members.namespace.mknod(entering, loc, S_IFREG | mode & 0o7777, 0, umask)
+        made: Any = child.create(call, loc, flags | os.O_CREAT | os.O_EXCL, mode, umask, fd)
+    except OSError as error:
+        if error.errno in NOT_ENTERED if entry is None else _undone(members, child, gfid, loc):
+            return None
+        journal.keep(gfid, intent)  # the next call that meets the name completes or undoes it
+        raise
+    scheduler.placed(child)
+    fd.gfid = gfid
+    lease = members.remember_place(gfid, child, leases.number)
+    opened_under(members, fd, flags | os.O_CREAT, lease or Lease(child, held=False))
+    entry, made = entry.value, made.value
+    return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
+
+
+def _undone(members: Members, child: Translator, gfid: Gfid, loc: Loc) -> bool:
+    """Remove the entry from the namespace, if the child is sure to lack the file."""
+    try:
+        child.lookup(members.brief, Loc(gfid))
+    except OSError as error:
+        with suppress(OSError):
+            if error.errno in ABSENT:
+                members.namespace.unlink(members.brief, loc)
+                return True
+    return False
