@@ -58,6 +58,11 @@ class OnePlace(Translator):
 
     members: Members = attrs.field(init=False, repr=False)
 
+    @property
+    def _not_open(self) -> Lease:
+        """Stands for the lease of an fd that was not opened here."""
+        return Lease(self, held=False)
+
     def _at_loc(self, call: Call, loc: Loc, wind: Wind[R]) -> Awaitable[R]:
         return at_loc(self.members, call, loc, wind)
 
@@ -90,13 +95,16 @@ class OnePlace(Translator):
     # half a microsecond, as all variables that it uses are kept in cells.
 
     def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Awaitable[Data]:
-        state: Opened | None = fd.slots.get(self)
-        if state is not None and (lease := state.lease).held:
-            answer = lease.place.readv(call, fd, size, offset, flags)
-            if isinstance(answer, ReadyReply):
-                return answer
-            return self._counted_read(answer, call, fd, size, offset, flags)
-        return self._read(call, fd, size, offset, flags)
+        try:
+            lease: Lease = fd.slots[self].lease
+        except KeyError:
+            lease = self._not_open
+        if not lease.held:
+            return self._read(call, fd, size, offset, flags)
+        answer = lease.place.readv(call, fd, size, offset, flags)
+        if isinstance(answer, ReadyReply):
+            return answer
+        return self._counted_read(answer, call, fd, size, offset, flags)
 
     def _read(self, call: Call, fd: Fd, size: int, offset: int, flags: int) -> Awaitable[Data]:
         return self._at_fd(call, fd, lambda place, _: place.readv(call, fd, size, offset, flags))
@@ -108,16 +116,19 @@ class OnePlace(Translator):
         return lease.counted(answer, lambda: self._read(call, fd, size, offset, flags))
 
     def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Awaitable[Written]:
-        state: Opened | None = fd.slots.get(self)
-        if state is not None and (lease := state.lease).held:
-            if not state.noted:
-                state.noted = True
-                self.members.written.add(fd.gfid)
-            answer = lease.place.writev(call, fd, data, offset, flags)
-            if isinstance(answer, ReadyReply):
-                return answer
-            return self._counted_write(answer, call, fd, data, offset, flags)
-        return self._write(call, fd, data, offset, flags)
+        try:
+            state: Opened = fd.slots[self]
+        except KeyError:
+            state = Opened(self._not_open)
+        if not (lease := state.lease).held:
+            return self._write(call, fd, data, offset, flags)
+        if not state.noted:
+            state.noted = True
+            self.members.written.add(fd.gfid)
+        answer = lease.place.writev(call, fd, data, offset, flags)
+        if isinstance(answer, ReadyReply):
+            return answer
+        return self._counted_write(answer, call, fd, data, offset, flags)
 
     def _write(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int) -> Awaitable[Written]:
         return self._writing(call, fd, lambda place, _: place.writev(call, fd, data, offset, flags))
