@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from time import localtime, strftime, time
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, get_args
 
@@ -154,7 +154,7 @@ def progress_of(tree: NodeStatus) -> HealProgress | None:
 
 # --- what is not well ------------------------------------------------------------------------------------------------
 
-UNIFY, POSIX = ("cluster/unify", "Unify"), ("storage/posix", "Posix")
+UNIFY = ("cluster/unify", "Unify")
 """The type of a node is the name of its class if the graph was built in Python."""
 
 
@@ -177,7 +177,6 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
 
     balance = NextCommand(spec.command("balance"), "moves files from full disks to those with room")
     pooled = {part.name for node in nodes if node.type in UNIFY for child in node.children for part in nodes_of(child)}
-    mirrored = {part.name for node in nodes if node.is_mirror for part in nodes_of(node)}
     if tree.state != "up":
         why = _why_down(nodes)
         yield Finding(
@@ -199,7 +198,7 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
                 yield found(words, "", _makes_room(spec), NextCommand(spec.command("heal"), "when there is room"))
             else:
                 yield Finding("healing", f"healing {node.progress.percent} %{_time_left(node.progress)}")
-        yield from _of_copies(node, spec, found, pooled - mirrored)
+        yield from _of_copies(node, spec, found)
         if node.type in UNIFY and (full := [each.name for each in nodes_of(node) if _has_no_room(each)]):
             words = f"{' and '.join(full)} {'is' if len(full) == 1 else 'are'} full: new files go to other disks"
             yield Finding("healthy", words, (balance,))
@@ -273,9 +272,7 @@ def ways_back(away: NodeStatus) -> str:
     return "; ".join(dict.fromkeys(each.way_back for each in nodes_of(away) if each.state != "up" and each.way_back))
 
 
-def _of_copies(
-    node: NodeStatus, spec: SpecWords, found: Callable[..., Finding], drainable: Collection[str]
-) -> Iterator[Finding]:
+def _of_copies(node: NodeStatus, spec: SpecWords, found: Callable[..., Finding]) -> Iterator[Finding]:
     """The copies of a mirror, or the parts of another cluster, that are away, kept out or behind."""
     heal = spec.command("heal")
     if node.is_mirror and (words := _too_few_have_room(node)):
@@ -306,11 +303,7 @@ def _of_copies(
                     NextCommand(f"{spec.command('eject', '--undo')} {quoted(child.name)}", "if its disk stays in")
                 )
             about = "" if child.kept_out else f"{child.reason} {ways_back(child)}"
-            is_away = found(f"{what} is away{since}{why}", about, *again)
-            if child.name in drainable and _waits_for_rescue(node, child):
-                saves = f"if the disk has errors: copies the files of {child.name} to the other disks"
-                yield found(is_away.words, "", NextCommand(spec.command("drain", after=child.name), saves))
-            yield is_away
+            yield found(f"{what} is away{since}{why}", about, *again)
             if not child.kept_out:
                 yield from _may_be_newer(node, child)
         elif child.kept_out and node.state != "up" and child.kept_out in node.reason:
@@ -404,12 +397,6 @@ def _makes_writable(copy: NodeStatus) -> Iterator[NextCommand]:
             where = ", on its server" if copy.behind is not None else ""
             does = f"makes the disk of {copy.name} writable{where}{IF_REFUSED}"
             yield NextCommand(f"mount -o remount,rw {quoted(point)}", does)
-
-
-def _waits_for_rescue(pool: NodeStatus, disk: NodeStatus) -> bool:
-    """A disk that can only be read, and still has files."""
-    is_empty = any(each.startswith(f"{disk.name} is empty") for each in pool.health)
-    return disk.type in POSIX and MAKE_WRITABLE in disk.way_back and not is_empty
 
 
 def _repairs(copy: NodeStatus, spec: SpecWords) -> Iterator[NextCommand]:

@@ -92,6 +92,9 @@ def commands_in(advice: str, names: Collection[str], spec: SpecWords) -> Iterato
             yield NextCommand(spec.command("heal", "--accept", name), f"fills {name} from the other copies")
         if _says(advice, f"heal --forget {name}"):
             yield NextCommand(spec.command("heal", "--forget", name), f"only if {name} is lost for good")
+        if _says(advice, f"drain {name} saves its files"):
+            saves = f"first, if the disk has errors: copies the files of {name} to the other disks"
+            yield NextCommand(f"{spec.command('drain')} {quoted(name)}", saves)
         if _says(advice, f"drain {name} empties it"):
             yield NextCommand(f"{spec.command('drain')} {quoted(name)}", f"moves all files of {name} to the others")
         if _says(advice, f"drain --undo {name}"):

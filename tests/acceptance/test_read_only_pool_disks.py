@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count
@@ -13,10 +14,12 @@ import pytest
 
 import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk
-from tests.translators.storage.sick import seams_with
+from tests.translators.storage.sick import seams_with, told
+from volgraph.graph import ROOT_GFID, Call, Loc, State
 from volgraph.healing import drain, look_over
 from volgraph.health import health_of
 from volgraph.translators import Afr, Posix, Unify
+from volgraph.translators.cluster.unify.intents import Intent, declare
 from volgraph.translators.storage.posix.read_only_disk import CHANGING_CALLS, CHANGING_FLAGS
 
 FILES = {f"/d/{number}": b"%d" % number * 3000 for number in range(6)}
@@ -60,9 +63,9 @@ def filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextmanager
-def failing(**how: Any) -> Iterator[Any]:
+def failing(disks: str = "ab", **how: Any) -> Iterator[Any]:
     disk = ReadOnlyBelow("a")
-    with volgraph.open_sync(pool(), seams=seams_with(disk)) as vol:
+    with volgraph.open_sync(pool(disks), seams=seams_with(disk)) as vol:
         vars(disk).update(how)
         yield vol
 
@@ -91,7 +94,7 @@ def test_all_files_are_saved_with_their_names_and_attributes() -> None:
         before = vol.stat("/d/2")
     with failing() as vol:
         lines = [each.line for each in vol._portal.call(health_of, vol.graph).commands]
-        assert lines[0] == "volgraph drain SPEC a"
+        assert "volgraph drain SPEC a" in lines
         assert drained(vol) == {}
         assert "volgraph drain SPEC a" not in [each.line for each in vol._portal.call(health_of, vol.graph).commands]
     shutil.rmtree("a")
@@ -133,10 +136,9 @@ def test_what_would_be_lost_with_the_disk_is_named() -> None:
 def test_a_disk_that_fails_while_the_volume_is_open() -> None:
     disk = ReadOnlyBelow("a")
     disk.refuses = False
-    with volgraph.open_sync(top := pool(), seams=seams_with(disk)) as vol:
+    with volgraph.open_sync(pool(), seams=seams_with(disk)) as vol:
         assert contents(vol) == FILES
         disk.refuses = True
-        vol._portal.call(top.children[0]._watch.look_again)
         assert drained(vol) == {}
         assert contents(vol) == FILES
     assert_tidy_when_it_is_back(FILES)
@@ -186,3 +188,92 @@ def test_a_drain_that_is_cut_off_at_any_change(then: str) -> None:
             break
         os.system("rm -r a b n && cp -a start/* .")
     assert changes > 20
+
+
+def test_the_first_refusal_takes_the_disk_down_and_a_half_done_rename_stops_no_drain() -> None:
+    disk = ReadOnlyBelow("a")
+    disk.refuses = False
+    with volgraph.open_sync(top := pool(), seams=seams_with(disk)) as vol:
+        for name in ("/d/x", "/d/y"):
+            vol.write_bytes(name, b"new")
+        (on_b,), (on_a,) = os.listdir("b/d"), {*"xy"} & {*os.listdir("a/d")}
+        vol.unlink(f"/d/{on_a}")
+        disk.refuses = True
+        vol.rename(f"/d/{on_b}", "/d/0")  # the old file cannot be removed
+        vol._portal.call(told, top.children[0], State.DOWN)
+    with failing() as vol:
+        assert drained(vol) == {}
+    assert_tidy_when_it_is_back(FILES | {"/d/0": b"new"})
+
+
+@pytest.mark.parametrize("is_made", [True, False])
+def test_a_create_that_was_cut_off_stops_no_drain(is_made: bool) -> None:
+    with volgraph.open_sync(top := pool()) as vol:
+        loc = Loc(parent=vol._portal.call(looked_up, top, b"d"), name=b"0")
+        gfid = vol._portal.call(looked_up, top, b"0", loc.parent)
+        vol._portal.call(declare, top.members, gfid, Intent.of(loc))
+    if not is_made:
+        os.unlink("a/d/0")
+    with failing() as vol:
+        assert drained(vol) == {}
+    assert_tidy_when_it_is_back({name: data for name, data in FILES.items() if is_made or name != "/d/0"})
+
+
+async def looked_up(top: Unify, name: bytes, parent: Any = ROOT_GFID) -> Any:
+    return (await top.lookup(Call(), Loc(parent=parent, name=name))).iatt.gfid
+
+
+def rescued_changed_and_lost() -> None:
+    with failing() as vol:
+        assert drained(vol) == {}
+        vol.write_bytes("/d/0", b"x" * 3000)
+        vol.write_bytes("/d/1", b"later")
+        vol.rename("/d/1", "/d/renamed")
+    shutil.rmtree("b")
+    os.mkdir("b")
+
+
+def test_an_old_copy_is_not_read_until_a_heal_has_named_it() -> None:
+    rescued_changed_and_lost()
+    with volgraph.open_sync(top := pool()) as vol:
+        vol._portal.call(top.accept, "b")
+        assert vol.read_bytes("/d/2") == FILES["/d/2"]
+        for name in ("/d/0", "/d/renamed"):
+            with pytest.raises(OSError, match="old copy"):
+                vol.read_bytes(name)
+        found = vol._portal.call(look_over, vol.graph)
+        assert sorted((each.kind, each.path) for each in found) == [("older", b"/d/0"), ("older", b"/d/renamed")]
+        assert vol.read_bytes("/d/renamed") == FILES["/d/1"]
+        assert "is empty" not in vol._portal.call(health_of, vol.graph).sentence
+
+
+def test_a_second_drain_saves_what_has_not_changed() -> None:
+    rescued_changed_and_lost()
+    os.mkdir("c")
+    with failing("abc") as vol:
+        assert ["b, which is away" in why for why in drained(vol).values()] == [True] * len(FILES)
+        vol._portal.call(vol.graph.top.accept, "b")
+        left = drained(vol)
+        assert left.keys() == {"/d/0", "/d/renamed"}
+        assert all("old copy" in why for why in left.values())
+        assert vol.read_bytes("/d/2") == FILES["/d/2"]
+
+
+def test_an_edit_on_the_repaired_disk_stays() -> None:
+    with failing() as vol:
+        assert drained(vol) == {}
+        vol.unlink("/d/1")
+    time.sleep(0.05)
+    for name in ("a/d/0", "a/d/1"):
+        Path(name).write_text("precious")
+    with volgraph.open_sync(pool()) as vol:
+        found = vol._portal.call(look_over, vol.graph)
+    assert sorted((each.kind, each.path) for each in found) == [("double", b"/d/0"), ("stray", b"/d/1")]
+
+
+def test_a_file_that_was_saved_anew_on_the_disk_is_not_taken_for_its_backup() -> None:
+    os.rename("a/d/0", "a/d/0~")
+    Path("a/d/0").write_text("new")
+    with failing() as vol:
+        assert "saved anew" in drained(vol)["/d/0"]
+    assert "0" not in os.listdir("b/d")

@@ -13,6 +13,8 @@ import struct
 from collections.abc import Sequence
 from contextlib import suppress
 
+import attrs
+
 from volgraph.graph import NULL_GFID, Gfid, Loc, Translator, fail
 from volgraph.graph.lazy_attrs import frozen
 from volgraph.graph.whole_listing import entries_of
@@ -39,6 +41,8 @@ class Debt:
     disk: str
     at: Loc = NO_NAME
     to: Loc | None = None
+    written_ns: int = attrs.field(default=0, eq=False)
+    """When it was written down: the time of its file."""
 
     def encode(self) -> bytes:
         at, to, disk = self.at, self.to or NO_NAME, bytes.fromhex(self.disk) or NULL_GFID
@@ -119,5 +123,5 @@ async def read_debts(members: Members, folder: Gfid, gfid: Gfid | None = None) -
             reply = await members.namespace.lookup(call, Loc(parent=folder, name=entry.name))
             debt = Debt.decode(bytes((reply.xdata or {}).get(members.keys.debt) or b""))
             if debt is not None:
-                found[entry.name] = debt
+                found[entry.name] = attrs.evolve(debt, written_ns=reply.iatt.mtime_ns)
     return found

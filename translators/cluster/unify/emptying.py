@@ -27,6 +27,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.whole_listing import entries_of
+from volgraph.translators.storage.posix import Posix
 
 from . import directory_heal
 from .copies_kept import copies_kept
@@ -67,27 +68,46 @@ async def drain(members: Members, scheduler: Scheduler, name: str, report: Repor
             raise _nowhere_to_go(members, child, file) if error.errno == errno.ENOTCONN else error from None
 
     async with only_mover(members):
-        moving: Moving | Rescue
-        if can_be_rescued(child, members):
-            await _begin(members)
-            moving = Rescue(members, child, targets, scheduler.placed, report)
-        else:
-            await _begin(members, child)
-            moving = Moving(members, child, targets, scheduler.placed, report, goes_through=True)
+        await look_at_disks(members)
+        await _begin(members, *(() if can_be_rescued(child, members) else (child,)))
         await read_draining(members)
         was_draining = name in members.draining
         await set_draining(members, name, True)
+        moved = Moved()
         try:
-            await moving.run()
+            await _empty(Moving(members, child, targets, scheduler.placed, report, moved, goes_through=True))
         except OSError:
-            if not (was_draining or moving.moved.files):  # else new files might have no disk to go to
+            if not (was_draining or moved.files):  # else new files might have no disk to go to
                 with suppress(OSError):
                     await set_draining(members, name, False)
             raise
         await clear_staging(members)
-        if not moving.moved.left:
+        if not moved.left:
             await set_draining(members, name, True, emptied=True)
-    return moving.moved
+    return moved
+
+
+async def _empty(moving: Moving) -> None:
+    """A failing disk may become read-only at any moment."""
+    members, child = moving.members, moving.source
+    if not can_be_rescued(child, members):
+        try:
+            await moving.run()
+        except OSError:
+            if not await _has_become_read_only(members, child):
+                raise
+        else:
+            if not (moving.moved.left and await _has_become_read_only(members, child)):
+                return
+    assert isinstance(child, Posix)
+    moving.moved.left.clear()
+    await Rescue(members, child, moving.targets, moving.placed, moving.report, moving.moved).run()
+
+
+async def _has_become_read_only(members: Members, child: Translator) -> bool:
+    if isinstance(child, Posix):
+        await child.check_now()
+    return can_be_rescued(child, members)
 
 
 def _nowhere_to_go(members: Members, child: Translator, file: File) -> OSError:

@@ -11,9 +11,9 @@ So no name and no contents are lost, except those that the change was to remove.
 
 from __future__ import annotations
 
-from volgraph.graph import NULL_GFID, Gfid, Loc, LookedUp, Translator
+from volgraph.graph import NULL_GFID, Gfid, Loc, LookedUp, Translator, fan_out
 
-from .debts import Debt, owe
+from .debts import Debt, owe, owe_for
 from .intents import Intent, withdraw
 from .labels import label_of, set_label
 from .members import Members
@@ -63,6 +63,9 @@ async def _keep_one_copy(members: Members, gfid: Gfid, intent: Intent) -> None:
 async def _is_on_storage(members: Members, gfid: Gfid, loc: Loc) -> bool:
     """Whether a child has this object at this name."""
     outcomes = await members.ask_children(Translator.lookup, members.own_call(), loc)
+    if members.readers:
+        outcomes = [each for each in outcomes if each.child not in members.readers]
+        outcomes += await fan_out([*members.readers.values()], Translator.lookup, members.own_call(), loc)
     return only_holder(gfid, outcomes) is not None
 
 
@@ -71,7 +74,10 @@ async def _move_on_storage(members: Members, gfid: Gfid, source: Loc, target: Lo
     call = members.own_call()
     at_source = await members.ask_children(Translator.lookup, call, source)
     at_target = await members.ask_children(Translator.lookup, call, target)
-    require_sure((*at_source, *at_target))
+    away = list(members.readers)
+    require_sure(each for each in (*at_source, *at_target) if each.child not in away)
+    await owe_for(members, gfid, away, source, target)
+    await owe_for(members, replaced, away if replaced != NULL_GFID else (), target)
     for before, after in zip(at_source, at_target, strict=True):
         here, there = _gfid_of(before.value), _gfid_of(after.value)
         if here == gfid:

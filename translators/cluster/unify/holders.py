@@ -46,7 +46,7 @@ class Found:
     is_lost: bool = False
     """Every child is sure to lack the file."""
     twins: Sequence[Translator] = ()
-    """The children that have the file, if there are several."""
+    """The children that have a copy of the file, if none of these counts."""
     replaced_on: Translator | None = None
     """The holder, or the child that the label names, if it has another object at the name (see saved_anew.py)."""
 
@@ -243,6 +243,11 @@ async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp)
             holder = only_holder(gfid, outcomes)
             if holder is not None:
                 held = of_same_type(entry.iatt, holder)
+                disk = members.disk_of(holder.child)
+                if label is not None and label.disk != disk and label.outdates(held.iatt, holder.child, disk):
+                    why = f"{members.name}: the file is lost, and {holder.child.name} has an old copy (heal uses it)"
+                    left = (holder.child,) if asked.named else ()
+                    return Found(entry, trouble=fail(errno.EIO, why), is_lost=not left, twins=left, label=label)
                 replaced_on = next((child for child in (known, holder.child) if child in others), None)
                 return Found(entry, holder.child, held, asked.named, replaced_on=replaced_on, label=label)
         except OSError as error:

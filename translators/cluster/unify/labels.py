@@ -9,6 +9,7 @@ from functools import lru_cache
 
 from volgraph.graph import Fd, Gfid, Iatt, Loc, LookedUp, Translator
 from volgraph.graph.lazy_attrs import define
+from volgraph.graph.missed import CLOCKS_DIFFER_NS
 
 from .members import Members
 
@@ -42,6 +43,14 @@ class Label:
             return None
         _, disk, size, mtime_ns = _LABEL.unpack(raw)
         return cls(disk.hex(), size, mtime_ns)
+
+    def outdates(self, file: Iatt, holder: Translator, its_disk: str) -> bool:
+        """Has the volume had a later version than this file? On another disk than that of the label it is an old copy,
+        which a move has left: there any difference counts. The copies of a mirror differ a little in the time of one
+        write."""
+        if its_disk != self.disk and self.mtime_ns and file.is_file and not (holder.below or holder.remote):
+            return (self.size, self.mtime_ns) != (file.size, file.mtime_ns)
+        return self.mtime_ns - file.mtime_ns > (0 if file.size != self.size else CLOCKS_DIFFER_NS)
 
     def on(self, entry: Iatt) -> Iatt:
         """The attributes of the file: what the namespace has, with the size and time of the label."""

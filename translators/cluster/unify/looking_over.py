@@ -20,7 +20,6 @@ import attrs
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Gfid, Iatt, Loc, State, Translator, fail
 from volgraph.graph.keys import NAMELESS_KEY
 from volgraph.graph.lazy_attrs import define, frozen
-from volgraph.graph.missed import CLOCKS_DIFFER_NS
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.whole_listing import entries_of
 
@@ -33,7 +32,7 @@ from .copying import clear_staging
 from .found_by_fsck import found_by_fsck, is_damaged
 from .hidden import STAGING, is_hidden
 from .holders import find
-from .known_disks import note_doubles, note_lost, note_too_few_copies, nothing_is_lost
+from .known_disks import note_doubles, note_lost, note_too_few_copies, nothing_is_lost, set_draining
 from .labels import Label, label_of, write_label
 from .locking import locked
 from .looking import look_at_disks
@@ -325,12 +324,12 @@ class LookingOver:
             await self._join(loc, path, iatt.gfid, kept, holders, bool(decided))
         elif holders:
             held = (await holders[0].lookup(members.own_call(), loc)).iatt
+            await self._is_not_empty(holders[0])
             if self.has_too_few is not None and held.is_file and self._is_wanted(path):
                 self._too_few += self.has_too_few(holders[0], loc.name)
-            if label is not None and labelled is holders[0] and _is_older(held, label):
-                self._report("older", path, holders, f"{_version(held)}; the volume had {_version(label)}")
-                self._older[iatt.gfid] = loc, label, holders[0]
-            elif self.change and (
+            if self._has_gone_back(loc, path, label, holders[0], held):
+                return
+            if self.change and (
                 label is None
                 or labelled is not holders[0]
                 or (label.size, label.mtime_ns) != (held.size, held.mtime_ns)
@@ -338,6 +337,18 @@ class LookingOver:
                 await self._relabel(iatt.gfid, loc, label, holders[0])
         elif not members.children_away:
             self._missing.setdefault(iatt.gfid, []).append((loc, path, label))
+
+    def _has_gone_back(self, loc: Loc, path: bytes, label: Label | None, holder: Translator, held: Iatt) -> bool:
+        if label is None or not label.outdates(held, holder, self.members.disk_of(holder)):
+            return False
+        self._report("older", path, (holder,), f"{_version(held)}; the volume had {_version(label)}")
+        self._older[held.gfid] = loc, label, holder
+        return True
+
+    async def _is_not_empty(self, holder: Translator) -> None:
+        """The old copies on a disk that was drained count again if the new ones are lost."""
+        if self.change and holder.name in self.members.emptied:
+            await set_draining(self.members, holder.name, True)
 
     async def _relabel(self, gfid: Gfid, loc: Loc, before: Label | None, holder: Translator) -> None:
         members = self.members
@@ -462,7 +473,7 @@ class LookingOver:
         for gfid, (loc, path, label) in ((gfid, each) for gfid, names in self._missing.items() for each in names):
             with suppress(OSError):  # a program has removed it meanwhile
                 for child, old, _ in self._elsewhere.get(gfid, ()) if self.change else ():
-                    await self._move(child, gfid, old, loc)
+                    await self._move(child, gfid, old, loc, path, label)
                 if self.adopt and self._is_wanted(path) and await self._is_lost(gfid, loc):
                     await self._name_again(gfid, loc, path, label)
                 if await self._is_lost(gfid, loc):
@@ -547,22 +558,20 @@ class LookingOver:
             await members.namespace.unlink(members.own_call(), loc)
             return True
 
-    async def _move(self, child: Translator, gfid: Gfid, old: Loc, new: Loc) -> None:
+    async def _move(self, child: Translator, gfid: Gfid, old: Loc, new: Loc, path: bytes, label: Label | None) -> None:
         members = self.members
         async with locked(members, (old, new)):
             if await is_at(members, members.namespace, gfid, new) and await is_at(members, child, gfid, old):
                 await free_names(members, (child,), new, (gfid,))
                 await child.rename(members.own_call(), old, new)
-                await write_label(members, gfid, child, (await child.lookup(members.own_call(), new)).iatt)
+                held = (await child.lookup(members.own_call(), new)).iatt
+                await self._is_not_empty(child)
+                if not self._has_gone_back(new, path, label, child, held):
+                    await write_label(members, gfid, child, held)
 
 
 def _inside(path: bytes, name: bytes) -> bytes:
     return path.rstrip(b"/") + b"/" + name
-
-
-def _is_older(file: Iatt, label: Label) -> bool:
-    """The copies of a mirror differ a little in the time of one write."""
-    return label.mtime_ns - file.mtime_ns > (0 if file.size != label.size else CLOCKS_DIFFER_NS)
 
 
 def _version(file: Iatt | Label | Remembered) -> str:

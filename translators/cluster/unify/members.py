@@ -110,6 +110,8 @@ class Members:
         """A heal has found a file with other bytes on two children, and none has found since that there is none."""
         self.kept_out: dict[str, str] = {}
         """By the name of a child that is up and takes no part, the reason."""
+        self.readers: dict[Translator, Translator] = {}
+        """By a child that is away while its files are rescued, the node that reads its disk."""
         self.doubtful: Collection[str] = ()
         """While the namespace is built anew: the names of the children that may be old states of themselves."""
         self.older: Collection[str] | None = None

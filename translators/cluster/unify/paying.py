@@ -7,17 +7,22 @@
 | at the name where it belongs | it is moved there |
 | nowhere, or the child has another name of it | the old name is removed |
 | anywhere, but its bytes have moved to another child | the old name is removed |
+
+No file is removed that a person has edited on its disk after the debt was written. `volgraph heal` then reports it.
 """
 
 from __future__ import annotations
 
 import errno
+import logging
+import os
 import stat
 from collections import defaultdict
 from collections.abc import Collection
 from contextlib import suppress
 
 from volgraph.graph import Gfid, Iatt, Loc, NewAttributes, Translator, fan_out
+from volgraph.graph.missed import CLOCKS_DIFFER_NS
 
 from .debts import Debt, folder_of_debts, read_debts
 from .hidden import DEBTS
@@ -26,6 +31,11 @@ from .locking import locked
 from .members import Members
 from .strays import free_names, put_directory
 from .verdict import ABSENT, merged
+
+log = logging.getLogger("volgraph.unify")
+
+TICK_NS = 20_000_000
+"""The times of two files of one machine may be so far out of order."""
 
 
 async def pay(members: Members) -> int:
@@ -78,6 +88,7 @@ async def _pay_for(members: Members, folder: Gfid, gfid: Gfid, debts: dict[bytes
     names = [loc for debt in debts.values() for loc in debt.names]
     known = {parent for parent in {loc.parent for loc in names} if await _at(members, members.namespace, Loc(parent))}
     targets = [debt.to for debt in debts.values() if debt.to is not None]
+    latest_ns = max(debt.written_ns for debt in debts.values())
     async with locked(members, tuple(loc for loc in names if loc.parent in known)):
         entry = await _at(members, members.namespace, Loc(gfid))
         for name, debt in sorted(debts.items(), key=lambda each: each[1].to is None):  # moves first
@@ -85,7 +96,7 @@ async def _pay_for(members: Members, folder: Gfid, gfid: Gfid, debts: dict[bytes
                 if entry is not None and entry.is_dir:
                     await _make_directory(members, child, entry, targets)
                 if debt.at.name:
-                    await _put_right(members, child, debt, targets)
+                    await _put_right(members, child, debt, targets, latest_ns)
                 if entry is not None and (held := await _at(members, child, Loc(gfid))) is not None:
                     wanted = entry if entry.is_dir else merged(entry, held)
                     await child.setattr(members.own_call(), Loc(gfid), mode_and_owner(wanted))
@@ -110,15 +121,20 @@ async def _make_directory(members: Members, child: Translator, entry: Iatt, targ
             return
 
 
-async def _put_right(members: Members, child: Translator, debt: Debt, targets: Collection[Loc]) -> None:
+async def _put_right(members: Members, child: Translator, debt: Debt, targets: Collection[Loc], owed_ns: int) -> None:
     """Move or remove an object that this child has at an old name. What stands at the new one is renamed: it may itself
     have to move, or to go, in the next round."""
     gfid, at = debt.gfid, debt.at
     there = await _at(members, child, at)
     if there is None or there.gfid != gfid:
         return
+    slack_ns = TICK_NS if members.is_alone else CLOCKS_DIFFER_NS
+    is_edited = there.is_file and min(there.mtime_ns, there.ctime_ns) > owed_ns + slack_ns
     if debt.to is None and await _has_moved_on(members, child, gfid):
-        await drop_old_copy(members, child, gfid, at)
+        if is_edited:
+            _tell_of_edit(members, child, at)
+        else:
+            await drop_old_copy(members, child, gfid, at)
         return
     if await is_at(members, members.namespace, gfid, at):
         return
@@ -129,7 +145,15 @@ async def _put_right(members: Members, child: Translator, debt: Debt, targets: C
             return
     is_needless = there.nlink > 1 and not there.is_dir
     if is_needless or await _at(members, members.namespace, Loc(gfid)) is None:
-        await (child.rmdir if there.is_dir else child.unlink)(members.own_call(), at)
+        if is_edited and not is_needless:
+            _tell_of_edit(members, child, at)
+        else:
+            await (child.rmdir if there.is_dir else child.unlink)(members.own_call(), at)
+
+
+def _tell_of_edit(members: Members, child: Translator, at: Loc) -> None:
+    name = os.fsdecode(at.name)
+    log.warning("%s: the old %r on %s stays, as it was edited there (heal shows it)", members.name, name, child.name)
 
 
 async def drop_old_copy(members: Members, child: Translator, gfid: Gfid, loc: Loc) -> None:

@@ -9,6 +9,7 @@ A drain that is killed leaves at most a second copy, which the next one finds eq
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -18,7 +19,7 @@ from typing import TypeGuard
 import anyio
 import attrs
 
-from volgraph.graph import ROOT_GFID, Entry, Fd, Gfid, Iatt, Loc, Translator
+from volgraph.graph import ROOT_GFID, Entry, Fd, Gfid, Iatt, Loc, Translator, fan_out
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.whole_listing import entries_of
 from volgraph.translators.storage.posix import Posix
@@ -29,7 +30,7 @@ from .debts import Debt, folder_of_debts, owe, read_debts
 from .hidden import STAGING, is_hidden
 from .holders import Found, found_at, object_or_none
 from .known_disks import require_its_disk
-from .labels import Label, label_of, set_label
+from .labels import label_of, set_label
 from .members import Members
 from .moved import NEXT_TARGET, ROUNDS, File, Left, Moved, Report
 from .paying import is_at
@@ -41,12 +42,15 @@ from .verdict import ABSENT, NO_ROOM, merged
 
 GIVE_UP = "heal --forget gives it up, with the disk"
 NOT_READ = f"the disk cannot read it: try fsck; {GIVE_UP}"
+SAVED_ANEW = "it was saved anew on the disk: remove it in the volume, and copy it in from the disk"
+OLD_COPY = f"the file is lost, and this is an old copy: copy it from the disk if you want it; {GIVE_UP}"
 NOT_USED = f"the volume does not use this file: copy it from the disk if you want it; {GIVE_UP}"
 
 
 def can_be_rescued(child: Translator, members: Members) -> TypeGuard[Posix]:
     """Not below a mirror: its other copy has the files, and may have later ones."""
-    return isinstance(child, Posix) and child.can_only_be_read and not domains_above(members.unify)
+    is_known = members.namespace_trusted and bool(members.disk_of(child))
+    return isinstance(child, Posix) and child.can_only_be_read and is_known and not domains_above(members.unify)
 
 
 @define
@@ -68,10 +72,15 @@ class Rescue:
         """EINVAL: another disk stands in the place of the child."""
         async with self.child.opened_to_read() as self._disk:
             await require_its_disk(self.members, self.child.name, self._disk)
-            for _ in range(ROUNDS):  # a program may rename a file past the walk
-                if not await self._move_all():
-                    break
-            self.moved.left += [*self._left.values(), *await self._still_there()]
+            self.members.readers[self.child] = self._disk
+            try:
+                for _ in range(ROUNDS):  # a program may rename a file past the walk
+                    if not await self._move_all():
+                        break
+                others = await self._still_there()
+            finally:
+                del self.members.readers[self.child]
+        self.moved.left += [*self._left.values(), *others]
 
     async def _move_all(self) -> bool:
         """False if there was nothing to move."""
@@ -84,7 +93,7 @@ class Rescue:
                 self.moved.files += len(names)
             except (Stays, OSError) as error:
                 self.members.require_up(self.members.namespace)
-                if str(error) != CHANGED:
+                if str(error) != CHANGED and getattr(error, "errno", 0) not in ABSENT:
                     self._left[names[0].gfid] = Left(names[0].path, getattr(error, "strerror", None) or str(error))
             self.report(self.moved)
         return bool(files)
@@ -94,16 +103,28 @@ class Rescue:
         be unable to list a directory."""
         members, files = self.members, dict[Gfid, list[File]]()
         for loc, path, iatt in await self._names_on(members.namespace):
-            found = None if iatt is None else await self._found(iatt.gfid)
+            found = None if iatt is None else await self._found(iatt.gfid, path)
             if found is not None and found.is_dir:
                 with suppress(OSError):
                     await directory_heal.compare(members, loc, found.iatt)
-            elif found is not None and found.is_away:
-                # A file without a label may be on any disk that is away.
-                label = found.label or Label(members.disk_of(self.child))
-                if label.disk == members.disk_of(self.child):
-                    files.setdefault(found.gfid, []).append(File(loc, path, found.gfid, label.size, found.iatt.nlink))
+            elif found is not None and found.is_away and await self._is_ours(found, path):
+                size = found.label.size if found.label else 0
+                files.setdefault(found.gfid, []).append(File(loc, path, found.gfid, size, found.iatt.nlink))
         return files
+
+    async def _is_ours(self, found: Found, path: bytes) -> bool:
+        """Of a file that seems to be away. An earlier rescue may have moved it to a disk that has failed since."""
+        members, label, ours = self.members, found.label, self.members.disk_of(self.child)
+        if label is not None and label.disk == ours:
+            return True
+        (there,) = await fan_out((self._disk,), Translator.lookup, members.own_call(), Loc(found.gfid))
+        if label is None or there.value is None:
+            return label is None and there.errno not in ABSENT
+        if (holder := members.child_with(label.disk)) in members.children_away and holder is not None:
+            self._left[found.gfid] = Left(path, f"it has moved to {holder.name}, which is away: see to that disk first")
+        elif label.outdates(there.value.iatt, self.child, ours):
+            self._left[found.gfid] = Left(path, OLD_COPY)
+        return found.gfid not in self._left
 
     async def _still_there(self) -> list[Left]:
         """What else would be lost with the disk."""
@@ -116,7 +137,7 @@ class Rescue:
                 continue
             if iatt is None or iatt.gfid not in owed:
                 left.append(Left(path, NOT_USED))
-            elif (found := await self._found(iatt.gfid)) is not None and found.holder is None:
+            elif (found := await self._found(iatt.gfid, path)) is not None and found.holder is None:
                 left.append(Left(path, CHANGED))
         return left
 
@@ -140,13 +161,14 @@ class Rescue:
                     todo += [(iatt.gfid, path)] if iatt is not None and iatt.is_dir else []
         return names
 
-    async def _found(self, gfid: Gfid) -> Found | None:
-        """None: a program has removed it."""
+    async def _found(self, gfid: Gfid, path: bytes) -> Found | None:
+        """None: a program has removed it, or it has to stay."""
         try:
             return await found_at(self.members, self.members.own_call(), Loc(gfid))
         except OSError as error:
+            self.members.require_up(self.members.namespace)
             if error.errno not in ABSENT:
-                raise
+                self._left[gfid] = Left(path, str(error.filename or error.strerror))
             return None
 
     # --- one file ----------------------------------------------------------------------------------------------------
@@ -154,11 +176,16 @@ class Rescue:
     async def _move(self, names: Sequence[File]) -> Translator:
         """Returns the child that has taken the file. `Stays`."""
         members, gfid, refusals = self.members, names[0].gfid, list[OSError]()
+        for file in names:
+            (named,) = await fan_out((self._disk,), Translator.lookup, members.own_call(), file.loc)
+            if named.errno == errno.ENODATA:
+                raise Stays(SAVED_ANEW)
         try:
             iatt = (await self._disk.lookup(members.own_call(), Loc(gfid))).iatt
         except OSError:
             raise Stays(NOT_READ) from None
-        if await label_of(members, gfid) is None:  # else programs would take an unfinished copy for the file
+        label = await label_of(members, gfid)
+        if label is None or label.disk != members.disk_of(self.child):  # else an unfinished copy would count
             await set_label(members, gfid, self.child, iatt)
         for child in members.children_up:
             if await is_at(members, child, gfid, Loc(gfid)):
@@ -194,7 +221,7 @@ class Rescue:
                 await copy.catch_up(iatt.size)
                 if not copy.is_whole:
                     raise Stays(NOT_READ)
-            found = await self._found(iatt.gfid)
+            found = await self._found(iatt.gfid, names[0].path)
             await copy.take_attributes(iatt if found is None else merged(found.entry.iatt, iatt))
             await copy.sync()
             await self._switch(names, target, copy.staged)

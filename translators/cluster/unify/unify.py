@@ -71,6 +71,7 @@ from .new_files import Create, Mknod, Symlink
 from .one_place import OnePlace
 from .paying import is_at, pay
 from .policies import POLICIES, Policy, by_pattern, cases_of, group_for, near_first, policy_named, policy_names
+from .rescuing import can_be_rescued
 from .saved_anew import follow_saved_file
 from .schedulers import Scheduler
 from .transaction import change_names, read_settled
@@ -269,6 +270,11 @@ class Unify(OnePlace):
         """For people: `up` or `down`; what is wrong with the namespace; which children are being emptied; and
         whether files are lost, or there twice."""
         troubles = [self._trouble().removeprefix(f"{self.name}: ").replace(",", "")]  # a comma would divide it
+        troubles += [
+            f"{child.name} can only be read (drain {child.name} saves its files)"
+            for child in self.children
+            if can_be_rescued(child, self.members) and child.name not in self.members.emptied
+        ]
         troubles += filter(None, map(self._told_of_drained, sorted(self.members.draining - self.members.left_out)))
         troubles += [
             f"{name} is missing in the spec: its files cannot be read (write it there again; heal --forget {name})"

@@ -455,6 +455,10 @@ class PosixLife(PosixSettings):
         if self._absent:
             await self._watch.look_again()
 
+    async def check_now(self) -> None:
+        """Return when a health check has ended, or takes too long. Not more than one a second."""
+        await self._watch.look_again()
+
     def _leave_if_gone(self) -> None:
         """Give up a failing brick if its disk is not the one at the directory any more. Otherwise the open files would
         keep that disk from being unmounted for good. They are opened again when it is back."""

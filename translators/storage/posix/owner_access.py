@@ -6,6 +6,7 @@ for the length of the fop. The former mode is recorded first, so that the next s
 
 from __future__ import annotations
 
+import errno
 import os
 import stat as mode_bits
 from collections.abc import Callable, Iterator
@@ -33,6 +34,10 @@ def retry_with_owner_access(fop: F) -> F:
             brick: Brick = self.node.brick
             if call.pid >= 0 or brick.privileged:
                 raise
+        except OSError as error:
+            if error.errno == errno.EROFS and not self.node.brick.read_only:
+                self.node.brick.when_astray()  # Linux has made the disk read-only: no need to wait for the next check
+            raise
         with with_owner_access(brick, _objects(args)):
             return fop(self, call, *args, **kwargs)
 
