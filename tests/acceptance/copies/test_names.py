@@ -688,3 +688,20 @@ def test_of_three_copies_one_has_a_file_at_another_name_and_one_at_none(a: Path,
     (a / "x").unlink()
     (c / "x").rename(c / "moved")
     assert healed(a, b, c, full=True) == {"x": b"precious", "moved": b"precious"}
+
+
+@pytest.mark.parametrize("first", [True, False])
+def test_a_file_that_one_copy_has_written_and_the_other_renamed(a: Path, b: Path, first: bool) -> None:
+    synced(a, b, x=b"old")
+    writer, renamer = (a, b) if first else (b, a)
+    with away(renamer), mirror(a, b) as vol:
+        vol.write_bytes("/x", b"new and longer")
+    with away(writer), mirror(a, b) as vol:
+        vol.rename("/x", "/y")
+    with mirror(a, b) as vol:
+        assert vol.read_bytes("/y") == b"new and longer"
+    with mirror(a, b) as vol:
+        assert [entry.stat().st_size for entry in vol.scandir("/")] == [14]
+        with vol.open("/y", "ab") as file:
+            file.write(b"!")
+    assert healed(a, b) == {"y": b"new and longer!"}

@@ -100,6 +100,10 @@ async def lookup(
     if loc.named and loc.gfid not in (NULL_GFID, gfid):
         raise fail(errno.ESTALE, loc.name)
     same_object = {child: copy for child, copy in copies.items() if copy.iatt.gfid == gfid}
+    if loc.named and len(same_object) < len(outcomes):
+        outcomes = outcomes | await _at_other_names(afr, call, gfid, asked, outcomes.keys() - same_object.keys())
+        copies = copies_of(afr.copies.keys, outcomes)
+        same_object = {child: copy for child, copy in copies.items() if copy.iatt.gfid == gfid}
     await refuse_older(afr, gfid, outcomes, same_object)
     inspection = inspection_of(afr, gfid, told.generation, told.moment, same_object)
     afr.copies.inodes[gfid].learn(inspection)
@@ -110,6 +114,15 @@ async def lookup(
         if certain is not None:
             return certain
     return _best_answer(afr, outcomes, inspection, frozenset(found), gfid)
+
+
+async def _at_other_names(
+    afr: ReplicaSet, call: Call, gfid: Gfid, asked: Xdata | None, lacking: Collection[int]
+) -> dict[int, Outcome[LookedUp]]:
+    """The answers of those `lacking` children that have the object elsewhere. One that has missed its rename may be the
+    only one with its last write, and with the blame for that."""
+    outcomes = await look(afr, call, Loc(gfid), asked)
+    return {child: each for child, each in outcomes.items() if child in lacking and each.ok}
 
 
 @frozen
