@@ -59,3 +59,7 @@ MOVED_BY_FSCK = -1
 
 NAMELESS_KEY = "volgraph.nameless"
 """In the xdata of a `link` by root: the file may have lost its last name on the brick itself, but not its handle."""
+
+HOLDER_KEY = "volgraph.holder"
+"""In the xdata of a `statfs` of a file: a unify tells the space of the child that has the file, and in the xdata of the
+reply its name."""

@@ -30,10 +30,12 @@ class DirEntry(Generic[AnyStr]):
     path: AnyStr
     iatt: Iatt
 
-    def is_dir(self) -> bool:
+    def is_dir(self, *, follow_symlinks: bool = False) -> bool:
+        self._require_unfollowed(follow_symlinks)
         return self.iatt.is_dir
 
-    def is_file(self) -> bool:
+    def is_file(self, *, follow_symlinks: bool = False) -> bool:
+        self._require_unfollowed(follow_symlinks)
         return self.iatt.is_file
 
     def is_symlink(self) -> bool:
@@ -42,8 +44,13 @@ class DirEntry(Generic[AnyStr]):
     def inode(self) -> int:
         return self.iatt.gfid.ino
 
-    def stat(self) -> os.stat_result:
+    def stat(self, *, follow_symlinks: bool = False) -> os.stat_result:
+        self._require_unfollowed(follow_symlinks)
         return stat_result(self.iatt)
+
+    def _require_unfollowed(self, follow_symlinks: bool) -> None:
+        if follow_symlinks and self.iatt.is_symlink:
+            raise ValueError(f"{self.path!r} is a symlink, which an entry does not follow: use the volume's stat")
 
     def __fspath__(self) -> AnyStr:
         return self.path

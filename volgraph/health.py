@@ -18,7 +18,7 @@ from volgraph.graph.translator import ELSEWHERE, IN_SPEC, MAKE_WRITABLE
 from .attaching import state_of
 from .next_command import IF_REFUSED, NextCommand, commands_in
 from .shell_words import SpecWords, quoted
-from .status import NOT_USED_YET, READ_ONLY, HealProgress, NodeStatus, missed
+from .status import NOT_USED_YET, READ_ONLY, UNIFY, HealProgress, NodeStatus, missed
 from .status_json import Fields, node_as_json, node_from_json, unreadable
 from .units import human
 from .why_down import DownNode, why_down
@@ -153,9 +153,6 @@ def progress_of(tree: NodeStatus) -> HealProgress | None:
 
 
 # --- what is not well ------------------------------------------------------------------------------------------------
-
-UNIFY = ("cluster/unify", "Unify")
-"""The type of a node is the name of its class if the graph was built in Python."""
 
 
 @frozen

@@ -135,6 +135,8 @@ class Probe:
 NOT_ASKED = Probe()
 READ_ONLY = "read-only"
 """The word in `NodeStatus.health` of a brick that is up and cannot be written."""
+UNIFY = ("cluster/unify", "Unify")
+"""Its types: that of a node is the name of its class if the graph was built in Python."""
 NOT_USED_YET = "a running program does not count on"
 """So begins the warning of a mirror about a copy that is back and misses nothing, of which a program does not know."""
 

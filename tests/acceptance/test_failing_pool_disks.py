@@ -2,6 +2,7 @@
 
 import errno
 import os
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +10,7 @@ import pytest
 
 import volgraph
 from tests.acceptance.copies.test_damaged_files import DamagedDisk
-from tests.proofs.power_loss.failing_disk import SickDisk
+from tests.proofs.power_loss.failing_disk import HangingDisk, SickDisk
 from tests.translators.storage.sick import seams_with
 from volgraph.command import main
 from volgraph.graph import Space
@@ -124,16 +125,57 @@ def test_the_disk_of_the_names_is_not_taken_for_one_with_files(capsys: pytest.Ca
 
 
 class WithoutInodes(SickDisk):
-    """Makes no new file."""
+    """Makes no new file. With one inode left, tmpfs makes a file, but no link."""
+
+    has_one = False
 
     def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
-        if name == "open" and args[1] & os.O_EXCL:
+        if name == "link" or (name == "open" and args[1] & os.O_EXCL and not self.has_one):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return call(*args, **more)
 
 
 def test_a_disk_without_inodes_can_be_read_and_counts_as_full() -> None:
-    assert_whole(seams=seams_with(WithoutInodes()))
+    assert_whole(seams=seams_with(disk := WithoutInodes()))
+    disk.has_one = True
+    assert_whole(seams=seams_with(disk))
     assert Space(bavail=2, files=9, ffree=0).room == 0
     assert Space(bavail=2, files=9, ffree=9).room == 8192
     assert Space(bavail=2, files=0, ffree=0).room == 8192, "btrfs counts no inodes"
+
+
+class FullBelow(HangingDisk):
+    """Has no room for a new directory, and says that it is full."""
+
+    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+        if name == "mkdir" and len(args[0]) > 24 and self._is_below(args, more):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        found = call(*args, **more)
+        if name == "fstatvfs" and self._is_below(args, more):
+            return os.statvfs_result((*found[:3], 0, 0, *found[5:]))
+        return found
+
+
+def test_a_file_on_a_full_disk_replaces_one_in_a_directory_that_the_disk_lacks() -> None:
+    source = one_on("a").name
+    with volgraph.open_sync("p.vol", seams=seams_with(FullBelow("a"))) as vol:
+        vol.mkdir("/out")
+        vol.write_bytes("/out/t", b"old")
+        vol.rename(f"/d/e/{source}", "/out/t")
+        assert vol.read_bytes("/out/t") == f"/d/e/{source}".encode()
+        assert [entry.stat(follow_symlinks=False).st_size for entry in vol.scandir("/out")] == [7]
+        found = vol._portal.call(partial(look_over, vol.graph, adopt=True))
+        assert ("failed", b"/out/t") in [(each.kind, each.path) for each in found]
+        assert not vol.exists(f"/d/e/{source}")
+    assert main(["heal", "p.vol"]) == 0
+    assert (os.listdir("a/out"), os.listdir("b/out")) == (["t"], [])
+
+
+def test_a_copy_that_cannot_fit_on_the_disk_of_the_old_file_leaves_that_file() -> None:
+    Path("large").write_bytes(bytes([1]) * 100_000)
+    on_a, on_b = (f"/d/e/{one_on(disk).name}" for disk in "ab")
+    with volgraph.open_sync("p.vol", seams=seams_with(FullBelow("a"))) as vol:
+        with pytest.raises(OSError, match="the file that is there is unchanged"):
+            vol.copy_in("large", on_a)
+        vol.copy_in("large", on_b)
+        assert (vol.read_bytes(on_a), vol.stat(on_b).st_size) == (on_a.encode(), 100_000)

@@ -11,9 +11,12 @@ import math
 import os
 from typing import TYPE_CHECKING
 
+from ..status import UNIFY
 from ..units import human
 
 if TYPE_CHECKING:
+    from volgraph.graph import Space
+
     from ..status import NodeStatus
 
 BLOCK_BYTES = 512
@@ -30,18 +33,26 @@ def growth(old: os.stat_result, needs: int) -> int:
     return needs - old.st_blocks * BLOCK_BYTES
 
 
+def free_in_volume(space: Space) -> float:
+    """As `free_in`."""
+    return (space.bfree if os.geteuid() == 0 else space.bavail) * space.frsize if space.blocks else math.inf
+
+
 def free_in(space: os.statvfs_result) -> float:
     """What this process may take. A file system that tells no size sets no limit."""
     blocks = space.f_bfree if os.geteuid() == 0 else space.f_bavail
     return blocks * space.f_frsize if space.f_blocks else math.inf
 
 
-def most_for_a_file(node: NodeStatus) -> float:
+def most_for_a_file(node: NodeStatus, holder: str = "") -> float:
     """A volume tells the space of its smallest copy. But a mirror goes on without a full one while most of its copies
-    have room; of two copies, one is enough."""
+    have room; of two copies, one is enough. In a unify the file stays on the child `holder`, if that is known."""
     if node.behind is not None:
-        return most_for_a_file(node.behind)
-    rooms = sorted((most_for_a_file(child) for child in node.children if child.state == "up"), reverse=True)
+        return most_for_a_file(node.behind, holder)
+    children = node.children
+    if node.type in UNIFY:  # its last child is the namespace
+        children = tuple(child for child in children if child.name == holder) or children[:-1]
+    rooms = sorted((most_for_a_file(child, holder) for child in children if child.state == "up"), reverse=True)
     if not rooms:
         return math.inf if node.free is None or not node.size else node.free
     return rooms[: (len(node.children) + 1) // 2][-1] if node.is_mirror else sum(rooms)

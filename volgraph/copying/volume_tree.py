@@ -12,6 +12,7 @@ import anyio
 
 from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes
 from volgraph.graph.at_once import bytes_at_once
+from volgraph.graph.keys import HOLDER_KEY
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.whole_files import WHOLE_MAX, WholeFile
 
@@ -20,7 +21,7 @@ from ..files import File, Mode
 from ..overlaps import bricks_of
 from ..volume_files import VolumeFiles
 from .attributes import CAPABILITY, NO_HOLES, PRIVATE, ignoring_refused_xattrs, kept, mode_of, owner_of
-from .room import free_in, growth, most_for_a_file, no_room
+from .room import free_in_volume, growth, most_for_a_file, no_room
 from .trees import CLEAN_UP_SECONDS, Begun, Identity, identity_of
 
 READ, WRITE, NEW = Mode.parse("rb"), Mode.parse("wb"), Mode.parse("xb")
@@ -155,8 +156,13 @@ class VolumeTree:
         with suppress(OSError):
             old = await self.stat(path, follow)
             more = growth(old, needs) if mode_bits.S_ISREG(old.st_mode) else 0
-            if more > 0 and more > (free := free_in(await self.volume.statvfs(path))):
-                return more - max(free, most_for_a_file(await state_of(self.volume.graph)))
+            if more > 0:
+                caller, place = self.volume._caller, await self.volume._paths.find(path)
+                space = await caller.wind(caller.top.statfs, caller.call.with_xdata({HOLDER_KEY: 1}), place.loc)
+                if more > (free := free_in_volume(space)):
+                    holder = (space.xdata or {}).get(HOLDER_KEY)
+                    name = holder.decode(errors="replace") if isinstance(holder, bytes) else ""
+                    return more - max(free, most_for_a_file(await state_of(self.volume.graph), name))
         return 0
 
     @property

@@ -23,6 +23,7 @@ import pytest
 from tests.proofs.power_loss.failing_disk import SHORT, FailingDisk
 from tests.translators.storage.bricks import MODES, running
 from tests.translators.storage.posix_cases import CASES, Case, World, at
+from tests.translators.storage.sick import until
 from tests.turns import by_turns
 from volgraph.graph import (
     ROOT_GFID,
@@ -344,5 +345,5 @@ async def failed_start(directory: Path, mode: str, number: int, code: int, done:
         if brick.state is State.DOWN:
             assert str(directory) in brick.down_reason
             assert os.strerror(code) in brick.down_reason
-    assert disk.open_now == set()
+    await until(lambda: not disk.open_now)  # a health check may still run on its thread
     return failed

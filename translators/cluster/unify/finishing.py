@@ -19,7 +19,7 @@ from .labels import label_of, set_label
 from .members import Members
 from .paying import drop_old_copy, is_at
 from .strays import free_names
-from .verdict import ABSENT, only_holder, require_sure
+from .verdict import ABSENT, NO_ROOM, only_holder, require_sure
 
 
 async def finish(members: Members, gfid: Gfid, intent: Intent) -> None:
@@ -82,7 +82,12 @@ async def _move_on_storage(members: Members, gfid: Gfid, source: Loc, target: Lo
         here, there = _gfid_of(before.value), _gfid_of(after.value)
         if here == gfid:
             await free_names(members, (before.child,), target, (gfid, replaced))
-            await before.child.rename(call, source, target)
+            (renamed,) = await fan_out((before.child,), Translator.rename, call, source, target)
+            if renamed.errno in NO_ROOM | ABSENT:  # a full disk may also lack the directory
+                await owe_for(members, gfid, (before.child,), source, target)
+                await owe_for(members, replaced, (before.child,) if there == replaced != NULL_GFID else (), target)
+            elif renamed.error is not None:
+                raise renamed.error
         elif after.value is not None and there == replaced:
             remove = after.child.rmdir if after.value.iatt.is_dir else after.child.unlink
             await remove(call, target)

@@ -57,6 +57,8 @@ FOUND_ONCE = ("adopted", "empty")
 Spares = Callable[[Gfid, Loc], Awaitable[Mapping[str, Iatt]]]
 """Finds the copies that a mirror above has of a lost file, by the keys under which they are blamed."""
 
+NOT_MOVED = "that disk still has it under its old name: if it is full, remove a file of it"
+
 
 @frozen
 class Finding:
@@ -520,6 +522,9 @@ class LookingOver:
                     if await is_at(members, members.namespace, gfid, loc) or not await is_at(members, child, gfid, loc):
                         continue
                     holder = await holder_of_original(members, child, gfid, loc)
+                    if holder is None and (names := self._missing.get(gfid)) and not await self._is_named(child, gfid):
+                        self._report("failed", names[0][1], (child,), NOT_MOVED)
+                        continue
                     if self.adopt and self._is_wanted(path):
                         adopt = adopt_file if holder is None else adopt_copy
                         self._report("adopted", path, (child,), await adopt(members, child, loc))
@@ -533,6 +538,10 @@ class LookingOver:
                     self._report("failed", path, (child,), str(error))
         for directory, path in changed.items():  # the name may be on another child than the file
             await self._compare(directory, path)
+
+    async def _is_named(self, child: Translator, gfid: Gfid) -> bool:
+        """Has a file got the names that it lacked? Else its old one is no further name, which could be entered."""
+        return all([await is_at(self.members, child, gfid, loc) for loc, _, _ in self._missing[gfid]])
 
     async def _is_lost(self, gfid: Gfid, loc: Loc) -> bool:
         found = await read_settled(self.members, lambda: find(self.members, self.members.own_call(), loc))

@@ -4,7 +4,8 @@ The intent has both names, and the gfid of the object that stood at the new one.
 client sees the object at its new name and finds the contents by gfid, whichever name they still have on storage.
 
 If a holder then fails, and the move has replaced nothing, the move is undone. A move that has replaced something cannot
-be undone, as the namespace has lost the replaced name. Then the next client that meets the intent completes the move.
+be undone, as the namespace has lost the replaced name. Then the next client that meets the intent completes the move; a
+full holder does it when it has room.
 """
 
 from __future__ import annotations
@@ -93,11 +94,12 @@ async def _move(
             await finish(members, source.gfid, intent)
         raise
     outcomes = await fan_out(movers, Translator.rename, call, old, new)
-    if source.is_dir and any(each.ok for each in outcomes):
+    if any(each.ok for each in outcomes) if source.is_dir else target is not None:
         # A full disk moves it later, as one that is away does. So does one that is back and still lacks the old name.
         later = [each.child for each in outcomes if each.errno in {*NO_ROOM, *ABSENT}]
         await owe_for(members, source.gfid, later, old, new)
         outcomes = [each for each in outcomes if each.child not in later]
+        movers = [each.child for each in outcomes]
     error = first_error(outcomes)
     held: list[Removed | Renamed] = [outcome.value for outcome in outcomes if outcome.value is not None]
     if error is not None:

@@ -13,6 +13,7 @@ from typing import Any, ClassVar, TypeVar
 import attrs
 
 from volgraph.graph import (
+    ROOT_GFID,
     ROOT_LOC,
     Acknowledged,
     Attributes,
@@ -46,7 +47,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.keys import SUSPECT_KEY
+from volgraph.graph.keys import HOLDER_KEY, SUSPECT_KEY
 from volgraph.translators.storage.missed_record import is_meant
 
 from ..file_names import why_it_misleads
@@ -58,7 +59,7 @@ from .copies_kept import has_too_few
 from .emptying import balance, drain, undo_drain
 from .glancing import glance
 from .hidden import listed, refuse_reserved
-from .holders import Found, asks_for_truth, find, iatt_for
+from .holders import Found, asks_for_truth, find, iatt_for, place_of
 from .intents import Unsettled
 from .known_disks import accept, forget, known_names, next_step, note_too_few_copies
 from .looking import look_at_disks
@@ -526,6 +527,10 @@ class Unify(OnePlace):
 
     async def statfs(self, call: Call, loc: Loc) -> Space:
         """The sum over the children that are up."""
+        if call.asked(HOLDER_KEY) is not None and loc.gfid != ROOT_GFID:
+            holder, _ = await place_of(self.members, call, loc)
+            space = await holder.statfs(call.with_xdata(None), ROOT_LOC)
+            return attrs.evolve(space, xdata={HOLDER_KEY: holder.name.encode()})
         return total_space(await self.members.ask_children(Translator.statfs, call, ROOT_LOC))
 
     # --- fops: directories -------------------------------------------------------------------------------------------

@@ -353,9 +353,9 @@ def _links_work(disk: Disk, fd: int) -> bool:
         disk.unlink(second, dir_fd=fd)
         return True
     except OSError as error:
-        if error.errno not in LINK_REFUSED:
+        if error.errno not in LINK_REFUSED and error.errno != errno.ENOSPC:  # on tmpfs a link takes an inode
             raise
-        return False
+        return error.errno == errno.ENOSPC
     finally:
         disk.unlink(probe, dir_fd=fd)
 
