@@ -7,26 +7,27 @@ from typing import Any
 import pytest
 
 LONG_FILES = {
-    *("test_afr_sweep", "test_afr_chains_sweep", "test_simulate", "test_lock_histories", "test_like_a_directory"),
-    *("test_afr_cancellation", "test_afr_laggards", "test_afr_healing_many_files", "test_afr_stale_copies"),
-    *("test_unify_failures", "test_unify_races", "test_distribute_two_clients", "test_distribute_random"),
-    *("test_posix_call_errors", "test_posix_power_loss", "test_posix_path_races", "test_posix_crashes"),
-    *("test_conformance", "test_conformance_as_a_user", "test_paths_by_hand", "test_owner_goes"),
-    *("test_ways_to_write", "test_spec_size_limits", "test_differences_found", "test_nested_is_flat"),
-    *("test_damaged_files", "test_restored_disks", "test_edits", "test_restarts_in_turn"),
+    *("test_like_a_directory", "test_afr_laggards", "test_afr_healing_many_files", "test_afr_stale_copies"),
+    *("test_unify_races", "test_distribute_two_clients", "test_distribute_random", "test_posix_call_errors"),
+    *("test_posix_path_races", "test_posix_crashes", "test_conformance", "test_conformance_as_a_user"),
+    *("test_paths_by_hand", "test_ways_to_write", "test_spec_size_limits", "test_differences_found"),
+    *("test_nested_is_flat", "test_damaged_files", "test_restored_disks", "test_edits", "test_restarts_in_turn"),
     *("test_afr_milestones", "test_afr_incomplete_files", "test_afr_filling", "test_afr_children_come_and_go"),
     *("test_unify_older_disks", "test_distribute_deaths", "test_readers_beside_writers", "test_two_clients"),
-    *("test_posix_io_modes", "test_permissions", "test_fsspec", "test_operating", "test_command_processes"),
-    *("test_trees_of_real_files", "test_names", "test_file_life", "test_no_version_is_lost", "test_missed_record"),
-    *("test_plans_found", "test_like_os", "test_two_programs", "test_command_heal", "test_afr_strict_reads"),
-    *("test_afr_healing", "test_posix_health", "test_shard", "test_lost_children", "test_afr_returning_copy_random"),
+    *("test_posix_io_modes", "test_permissions", "test_fsspec", "test_operating", "test_names", "test_file_life"),
+    *("test_no_version_is_lost", "test_missed_record", "test_plans_found", "test_like_os", "test_command_heal"),
+    *("test_afr_strict_reads", "test_afr_healing", "test_posix_health", "test_shard", "test_lost_children"),
+    *("test_afr_returning_copy_random",),
 }
 """The files whose tests try one promise on many cases, and take long for it."""
 LATER_FILES = {
     *("test_benchmarks_run", "test_shrinking", "test_plugin_package", "test_programs", "test_page"),
-    *("test_killed_owners", "test_keep", "test_wire_properties", "test_spec_round_trips"),
+    *("test_wire_properties", "test_spec_round_trips", "test_afr_sweep", "test_afr_chains_sweep", "test_simulate"),
+    *("test_lock_histories", "test_two_programs", "test_owner_goes", "test_posix_power_loss", "test_unify_failures"),
+    *("test_command_processes", "test_survives", "test_afr_used_apart", "test_afr_hidden_names"),
+    *("test_afr_cancellation",),
 }
-"""The files with few tests, of which each takes seconds."""
+"""The files that take the longest: searches, and tests with many processes."""
 
 
 def by_turns(cases: Iterable[Any], variants: Sequence[Any]) -> list[Any]:
