@@ -66,7 +66,7 @@ def _wait_for_end(point: MountPoint, servers: set[bytes], directory: str) -> Non
 
     if _have_ended(point, servers, SILENT_SECONDS):
         return
-    pids = still_serving(point)
+    pids = still_serving(point, servers)
     listed = " ".join(map(str, pids))
     why = f"It was stopped, and `kill -CONT {listed}` lets it go on" if any(map(is_stopped, pids)) else "It is at work"
     print(f"volgraph: unmounted; waiting until its program (pid {listed}) has ended. {why}", file=sys.stderr)

@@ -26,10 +26,12 @@ def signs_of_life(point: MountPoint) -> set[bytes]:
         return {name for line in table if (name := line.split()[-1]).startswith(begin)}
 
 
-def servers(point: MountPoint) -> list[int]:
-    """The processes that serve a mount, or still settle."""
+def servers(point: MountPoint, among: set[bytes] | None = None) -> list[int]:
+    """The processes that serve a mount, or still settle. `among`: the signs from before it was unmounted, as another
+    mount may have its number by now."""
     begin = b"@" + _begin_of_signs(point).encode()
-    return sorted({int(name.removeprefix(begin).split(b"-")[0]) for name in signs_of_life(point)})
+    signs = signs_of_life(point) if among is None else signs_of_life(point) & among
+    return sorted({int(name.removeprefix(begin).split(b"-")[0]) for name in signs})
 
 
 def is_dead(point: MountPoint) -> bool:

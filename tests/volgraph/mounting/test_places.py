@@ -12,7 +12,7 @@ from volgraph.graph import Graph
 from volgraph.mounting import mount_calls
 from volgraph.mounting.mount_calls import mount
 from volgraph.mounting.mount_points import MountPoint, mounted_at, real_path
-from volgraph.mounting.signs_of_life import sign_of_life, signs_of_life
+from volgraph.mounting.signs_of_life import servers, sign_of_life, signs_of_life
 from volgraph.mounting.usable_directory import usable
 from volgraph.mounting.users import users_of
 from volgraph.translators import Posix
@@ -53,6 +53,7 @@ def test_a_server_that_still_settles_hides_no_new_mount_with_the_same_number(tmp
             assert (len(old), len(new)) == (1, 1)
             settling.close()
             assert signs_of_life(point) == new
+            assert (servers(point), servers(point, old)) == ([os.getpid()], [])
     assert signs_of_life(point) == set()
 
 
