@@ -6,6 +6,8 @@ The caller holds the entry locks of the names. The names on storage decide:
 - a move: if the namespace has moved the name, storage follows; otherwise nothing has happened;
 - a move of the bytes to another disk: the label says which copy counts, and the other one goes.
 
+A disk that is full, or whose files are being rescued, follows a move later (see debts.py).
+
 So no name and no contents are lost, except those that the change was to remove.
 """
 

@@ -1,7 +1,7 @@
 """The intents of a program that has the disks to itself. They stand in one file of the namespace, the journal.
 
 As long as the program lives, nobody else can meet an intent. So it need not stand on the object itself, where it takes
-several times as long to write. Each change under way has a record of its own in the journal.
+several times as long to write. Each change under way has a record in the journal.
 
 If the program dies, the journal stays. Before the next one reads any name, it writes the intents onto the objects (see
 `hand_over` in intents.py): there they are met like all others.

@@ -45,9 +45,9 @@ class Label:
         return cls(disk.hex(), size, mtime_ns)
 
     def outdates(self, file: Iatt, holder: Translator, its_disk: str) -> bool:
-        """Has the volume had a later version than this file? On another disk than that of the label it is an old copy,
-        which a move has left: there any difference counts. The copies of a mirror differ a little in the time of one
-        write."""
+        """Has the volume had a later version than this file? If the label names another disk, a move has left this
+        copy behind, and any difference counts. Otherwise, and on a mirror, only an earlier time counts: the copies of a
+        mirror differ a little in the time of one write."""
         if its_disk != self.disk and self.mtime_ns and file.is_file and not (holder.below or holder.remote):
             return (self.size, self.mtime_ns) != (file.size, file.mtime_ns)
         return self.mtime_ns - file.mtime_ns > (0 if file.size != self.size else CLOCKS_DIFFER_NS)

@@ -326,7 +326,7 @@ class LookingOver:
             await self._join(loc, path, iatt.gfid, kept, holders, bool(decided))
         elif holders:
             held = (await holders[0].lookup(members.own_call(), loc)).iatt
-            await self._is_not_empty(holders[0])
+            await self._note_not_empty(holders[0])
             if self.has_too_few is not None and held.is_file and self._is_wanted(path):
                 self._too_few += self.has_too_few(holders[0], loc.name)
             if self._has_gone_back(loc, path, label, holders[0], held):
@@ -347,7 +347,7 @@ class LookingOver:
         self._older[held.gfid] = loc, label, holder
         return True
 
-    async def _is_not_empty(self, holder: Translator) -> None:
+    async def _note_not_empty(self, holder: Translator) -> None:
         """The old copies on a disk that was drained count again if the new ones are lost."""
         if self.change and holder.name in self.members.emptied:
             await set_draining(self.members, holder.name, True)
@@ -574,7 +574,7 @@ class LookingOver:
                 await free_names(members, (child,), new, (gfid,))
                 await child.rename(members.own_call(), old, new)
                 held = (await child.lookup(members.own_call(), new)).iatt
-                await self._is_not_empty(child)
+                await self._note_not_empty(child)
                 if not self._has_gone_back(new, path, label, child, held):
                     await write_label(members, gfid, child, held)
 
