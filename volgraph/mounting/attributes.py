@@ -26,6 +26,7 @@ KERNELS_KEYS = ("security.", "system.")
 CAPABILITY = "security.capability"
 KEPT_KEYS = frozenset((ACCESS, DEFAULT, CAPABILITY))
 """Access control lists, and the capabilities of programs."""
+RAW_ACCESS, RAW_CAPABILITY = ACCESS.encode(), CAPABILITY.encode()
 
 
 @define(eq=False)
@@ -103,14 +104,15 @@ class Attributes:
 
     # --- extended attributes -----------------------------------------------------------------------------------------
 
-    async def getxattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
+    async def getxattr(self, caller: Caller, node: Node, body: bytes) -> bytes | int:
+        raw = body[kernel.GETXATTR.size : -1]
+        lacking_until = node.no_capability_until if raw == RAW_CAPABILITY else raw == RAW_ACCESS and node.no_acl_until
+        if lacking_until and self.session.now() < lacking_until:
+            return errno.ENODATA
         size, _ = kernel.GETXATTR.unpack_from(body)
         name = os.fsdecode(kernel.name_of(body, kernel.GETXATTR.size))
         if name == health.KEY and node is self.session.nodes.root:
             return await health.told(self.session.graph, self.session.spec, size)
-        lacking_until = {ACCESS: node.no_acl_until, CAPABILITY: node.no_capability_until}.get(name)
-        if lacking_until and self.session.graph.seams.clock.monotonic() < lacking_until:
-            raise fail(errno.ENODATA, name)
         if not _is_shown(name):
             # After EOPNOTSUPP `ls -l` asks no other file for its `security.selinux`.
             raise fail(errno.EOPNOTSUPP if name.startswith(KERNELS_KEYS) else errno.ENODATA, name)
@@ -147,7 +149,7 @@ class Attributes:
         that only to root, so the mount asks as root: the kernel has checked the rights already. If the brick refuses
         all the same, the write itself removes them there."""
         name = _settable(kernel.name_of(body))
-        call = self.session.callers.of(0, 0, caller.brief.pid).brief if name == CAPABILITY else caller.brief
+        call = self.session.callers.of((0, 0, caller.brief.pid)).brief if name == CAPABILITY else caller.brief
         with suppress(PermissionError) if name == CAPABILITY and caller.brief.uid else nullcontext():
             if node.opened:
                 await self.session.top.fremovexattr(call, node.opened[-1].fd, name)

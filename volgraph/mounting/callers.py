@@ -32,16 +32,18 @@ class Callers:
     now: Callable[[], float]
     _known: dict[tuple[int, int, int], Caller] = attrs.field(init=False, factory=dict)
 
-    def of(self, uid: int, gid: int, pid: int) -> Caller:
-        known = self._known.get((uid, gid, pid))
-        if known is not None and (not uid or known.until > self.now()):
+    def of(self, who: tuple[int, int, int]) -> Caller:
+        """`who`: uid, gid and pid."""
+        known = self._known.get(who)
+        if known is not None and (not who[0] or known.until > self.now()):
             return known
+        uid, gid, pid = who
         if len(self._known) >= CALLERS_MAX:
             self._known.clear()
         full = Call(uid, gid, groups_of(pid) if uid else (), pid, self.owner, self.client)
         brief = full.with_xdata(None)
         brief.attributes = False
-        known = self._known[uid, gid, pid] = Caller(full, brief, self.now() + GROUPS_SECONDS)
+        known = self._known[who] = Caller(full, brief, self.now() + GROUPS_SECONDS)
         return known
 
 

@@ -13,7 +13,7 @@ import logging
 import os
 from collections.abc import Coroutine
 from sys import getrefcount
-from typing import Any, TypeAlias
+from typing import Any
 
 import attrs
 
@@ -58,10 +58,10 @@ DESCRIBING = frozenset(
 REQUESTS_AT_ONCE = 64
 SECONDS_AT_ONCE = 0.0005
 """How many requests are answered, and for how long, before other tasks get their turn."""
-
-
-Received: TypeAlias = tuple[int, int, int, tuple[int, int, int], Buffer]
-"""A request: its kind, its own number, its node; uid, gid and pid of the caller; its body."""
+ENDED = object()
+"""What the first step of a fop yields if it is also its last."""
+WRITE, SETLKW, BODY_AT = Request.WRITE, Request.SETLKW, REQUEST.size
+"""Each request needs them, and a member of an enum takes long to find."""
 
 
 class Buffers:
@@ -95,6 +95,8 @@ class Device:
     """It was unmounted."""
     _answering: dict[int, Answering] = attrs.field(init=False)
     _buffers: Buffers = attrs.field(init=False)
+    _room: list[memoryview] = attrs.field(init=False, factory=list)
+    """The buffer for the next request. Empty: a write has taken the last one along."""
     _lingering: Lingering = attrs.field(init=False)
     _loop: asyncio.AbstractEventLoop = attrs.field(init=False)
     _tasks: set[asyncio.Task[None]] = attrs.field(init=False, factory=set)
@@ -141,46 +143,36 @@ class Device:
             self._news.set_result(None)
 
     async def _lead(self) -> None:
-        turn_ends, left = self._loop.time() + SECONDS_AT_ONCE, REQUESTS_AT_ONCE
-        while not self.ended.settled:
+        now = self._loop.time
+        turn_ends, left = now() + SECONDS_AT_ONCE, REQUESTS_AT_ONCE
+        while True:
             work = self._next()
             if work is None:
+                if self.ended.settled:
+                    return
                 if len(self._tasks) == 1 and self._lingering.until_request():
                     continue
                 self._news = self._loop.create_future()
                 await self._news
+            elif (awaited := next(work.__await__(), ENDED)) is ENDED:
+                left -= 1
+                if left and now() < turn_ends:
+                    continue
+                await asyncio.sleep(0)
             else:
-                try:
-                    awaited = work.send(None)
-                except StopIteration:
-                    left -= 1
-                    if left and self._loop.time() < turn_ends:
-                        continue
-                    await asyncio.sleep(0)
-                else:
-                    self._start_leader()
-                    await rest_of(work, awaited)
-                    return
-            turn_ends, left = self._loop.time() + SECONDS_AT_ONCE, REQUESTS_AT_ONCE
+                self._start_leader()
+                await rest_of(work, awaited)
+                return
+            turn_ends, left = now() + SECONDS_AT_ONCE, REQUESTS_AT_ONCE
 
     def _next(self) -> Coroutine[Any, Any, None] | None:
         """The work of the next request that becomes fops. None: there is no request now."""
-        while not self.ended.settled:
-            received = self._receive()
-            if received is None:
-                return None
-            kind, unique, number, who, body = received
-            if kind in self._answering:
-                return self._answer(kind, unique, number, who, body)
-            self._answer_at_once(kind, unique, number, body)
-        return None
-
-    def _receive(self) -> Received | None:
-        buffer = self._buffers.free()
+        room = self._room
         while True:
+            if not room:
+                room.append(memoryview(self._buffers.free()))
             try:
-                length = os.readv(self.file, (buffer,))
-                break
+                length = os.readv(self.file, room)
             except BlockingIOError:
                 return None
             except OSError as error:
@@ -188,26 +180,32 @@ class Device:
                     continue  # the program did not wait for it
                 if error.errno != errno.ENODEV:
                     raise
+                length = 0
+            if not length:
                 self.ended.resolve(None)
                 return None
-        _, kind, unique, number, uid, gid, pid, _, _ = REQUEST.unpack_from(buffer)
-        body: Buffer = memoryview(buffer)[REQUEST.size : length]
-        if kind != Request.WRITE or length <= COPIED_BYTES_MAX:
-            body = bytes(body)
-        return kind, unique, number, (uid, gid, pid), body
+            _, kind, unique, number, uid, gid, pid, _, _ = REQUEST.unpack_from(room[0])
+            body: Buffer
+            if length > COPIED_BYTES_MAX and kind == WRITE:
+                body = room.pop()[BODY_AT:length]
+            else:
+                body = room[0][BODY_AT:length].tobytes()
+            if kind in self._answering:
+                return self._answer(kind, unique, number, (uid, gid, pid), body)
+            self._answer_at_once(kind, unique, number, body)
 
     # --- answers -----------------------------------------------------------------------------------------------------
 
     async def _answer(self, kind: int, unique: int, number: int, who: tuple[int, int, int], body: Buffer) -> None:
-        if kind == Request.SETLKW:
-            task = asyncio.current_task()
-            assert task is not None
-            self._waiting[unique] = task
         session = self.session
         if kind in DESCRIBING:
             session.describing.add(unique)
+        elif kind == SETLKW:
+            task = asyncio.current_task()
+            assert task is not None
+            self._waiting[unique] = task
         try:
-            answer = await self._answering[kind](session.callers.of(*who), session.nodes[number], body)
+            answer = await self._answering[kind](session.callers.of(who), session.nodes[number], body)
         except OSError as error:
             if isinstance(error, CopiesDiffer):
                 self._log_conflict(error, kind, number, body)
@@ -218,13 +216,18 @@ class Device:
             self._send_fault(kind, unique, error)
         else:
             try:
-                self._send(unique, 0, answer)
+                if isinstance(answer, int):
+                    self._send(unique, answer)
+                else:
+                    self._send(unique, 0, answer)
             except Exception as error:  # it is no bytes, or the kernel has refused it: the mount must go on
                 self._send_fault(kind, unique, error)
         finally:
-            self._waiting.pop(unique, None)
-            session.describing.discard(unique)
-            session.overtaken.discard(unique)
+            if kind in DESCRIBING:
+                session.describing.discard(unique)
+                session.overtaken.discard(unique)
+            elif kind == SETLKW:
+                del self._waiting[unique]
 
     def _send_fault(self, kind: int, unique: int, bug: Exception) -> None:
         log.error("%s: %s", Request(kind).name, fault_in_words(bug), exc_info=bug)

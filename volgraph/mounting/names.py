@@ -25,7 +25,7 @@ class Names:
     session: Session
     memory: SharedMemory
 
-    async def lookup(self, caller: Caller, node: Node, body: bytes) -> bytes:
+    async def lookup(self, caller: Caller, node: Node, body: bytes) -> bytes | int:
         name = kernel.name_of(body)
         iatt = self.session.glance(caller, node, name)
         if iatt is None:
@@ -35,7 +35,7 @@ class Names:
                 iatt = NO_OBJECT
         if iatt is NO_OBJECT:
             self.session.nodes.gone(node, name)
-            raise fail(errno.ENOENT, name)
+            return errno.ENOENT
         if iatt.is_dir:
             await self._leave_old_place(iatt.gfid, node)
         return self.session.found(iatt, node, name)

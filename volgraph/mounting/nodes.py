@@ -205,16 +205,16 @@ class Nodes:
 
     def path(self, parent: Node, name: bytes) -> bytes | None:
         """The path below the root, as far as the kernel knows it."""
-        names = [name]
-        for _ in range(DEPTH_MAX):
-            if parent is self.root:
-                return b"/".join(reversed(names))
-            place = self.place(parent)
-            if place is None:
+        names, root, by_number = [name], self.root, self._by_number
+        while parent is not root:
+            if not parent.places or len(names) == DEPTH_MAX:
                 return None
-            parent, name = place
+            number, name = parent.places[-1]
+            if number not in by_number:
+                return None
+            parent = by_number[number]
             names.append(name)
-        return None
+        return b"/".join(names[::-1])
 
     def place(self, node: Node) -> tuple[Node, bytes] | None:
         """The directory and the name where the kernel has seen an object last. None if it has forgotten the directory:
@@ -243,13 +243,14 @@ class Nodes:
     def closed(self, file: OpenFile) -> set[Fd]:
         """Returns the fds that nothing uses any more."""
         node = file.node
-        before = _fds_of(node)
         del self._files[file.number]
-        node.opened = tuple(other for other in node.opened if other is not file)
-        if not node.opened:
-            node.written, node.guard = False, None
+        if len(node.opened) > 1:
+            node.opened = tuple(other for other in node.opened if other is not file)
+            return {file.fd} - _fds_of(node)
+        unused = {file.fd} if node.guard is None else {file.fd, node.guard}
+        node.opened, node.written, node.guard = (), False, None
         self._drop_unused(node)
-        return before - _fds_of(node)
+        return unused
 
     @property
     def fds(self) -> set[Fd]:

@@ -18,7 +18,8 @@ from .nodes import Node
 from .session import Session
 from .shared_memory import SharedMemory
 
-Answering: TypeAlias = Callable[[Caller, Node, Any], Awaitable[Buffer]]
+Answering: TypeAlias = Callable[[Caller, Node, Any], Awaitable[Buffer | int]]
+"""Returns the answer. An errno that each new file meets is returned, too: raising it takes longer than all the rest."""
 
 
 def answering(session: Session) -> dict[int, Answering]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from typing import Protocol
 
 import attrs
@@ -34,6 +35,8 @@ class Session:
     graph: Graph
     cache: float
     spec: SpecWords = SpecWords("SPEC")
+    top: Translator = attrs.field(init=False)
+    now: Callable[[], float] = attrs.field(init=False)
     nodes: Nodes = attrs.field(init=False)
     callers: Callers = attrs.field(init=False)
     outdated: Telling | None = attrs.field(init=False, default=None)
@@ -45,15 +48,12 @@ class Session:
     _answers: kernel.Answers = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        random, clock = self.graph.seams.random, self.graph.seams.clock
+        random = self.graph.seams.random
+        self.top, self.now = self.graph.top, self.graph.seams.clock.monotonic
         client = f"mount-{os.getpid()}-{random.getrandbits(64):016x}"
         self.nodes = Nodes(self.top.forget)
-        self.callers = Callers(client, random.getrandbits(64).to_bytes(8, "big"), clock.monotonic)
+        self.callers = Callers(client, random.getrandbits(64).to_bytes(8, "big"), self.now)
         self._answers = kernel.Answers(self.cache)
-
-    @property
-    def top(self) -> Translator:
-        return self.graph.top
 
     @property
     def answers(self) -> kernel.Answers:
@@ -91,7 +91,7 @@ class Session:
     @property
     def cached_until(self) -> float:
         """How long an answer of now may be used."""
-        return self.graph.seams.clock.monotonic() + (0 if self.overtaken else self.cache)
+        return self.now() + (0 if self.overtaken else self.cache)
 
     def opened(self, file: OpenFile, *, direct: bool = False) -> bytes:
         """The answer for an opened file. Without `cache` the kernel reads anew whatever it has kept of the contents.

@@ -42,7 +42,10 @@ class SharedMemory:
     async def opened(self, caller: Caller, node: Node, fd: Fd) -> bytes:
         """The answer for a file that was opened. EBUSY."""
         file = self.session.nodes.opened(node, fd)
-        if not any(name.endswith(ENDINGS) for _, name in node.places):
+        for _, name in node.places:
+            if name.endswith(ENDINGS):
+                break
+        else:
             return self.session.opened(file)
         if file.writable:
             try:

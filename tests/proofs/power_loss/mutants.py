@@ -20,7 +20,7 @@ import attrs
 from tests.proofs.power_loss.session import Recorded
 from tests.proofs.power_loss.states import Report, explore, scratch_folder
 from tests.proofs.power_loss.workloads import recordings, starts
-from volgraph.graph import Acknowledged, Gfid
+from volgraph.graph import Acknowledged, Gfid, Iatt
 from volgraph.graph.disk import Disk
 from volgraph.translators.storage.posix import Posix, contents, opening, sweeping, trash
 from volgraph.translators.storage.posix.handles import handle_name
@@ -117,12 +117,13 @@ def _rename_in_two_steps() -> AbstractContextManager[object]:
 
 
 def _named_before_it_is_whole() -> AbstractContextManager[object]:
-    def hasty(self: Making) -> None:
+    def hasty(self: Making) -> Iatt:
         brick, handle = self.brick, handle_name(self.gfid)
         brick.handles.prepare(self.gfid)
-        self._build(brick.fd, handle)
+        self._build_apart(handle)
         brick.disk.link(handle, self.loc.name, src_dir_fd=brick.fd, dst_dir_fd=self.parent_fd, follow_symlinks=False)
-        self._set_metadata(brick.fd, handle)
+        self.hidden = 1
+        return Iatt(self.gfid, self._set_metadata(brick.fd, handle), 1)
 
     return mock.patch.object(Making, "_make_by_handle", hasty)
 

@@ -280,7 +280,7 @@ def test_the_end_of_a_file_without_a_name_leaves_nothing_whatever_fails(folder: 
 
 def test_an_undo_left_out_is_found(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The sweep itself: it must not pass a brick that leaves half an object behind."""
-    monkeypatch.setattr(Making, "_undo", lambda self, remove: None)
+    monkeypatch.setattr(Making, "_undo", lambda self, dir_fd, name: None)
     for name in ("create", "mknod", "symlink"):
         (folder / name).mkdir()
         with pytest.raises((AssertionError, OSError)):

@@ -1,25 +1,26 @@
-"""A create where all members are disks that answer at once. The steps are those of new_files.py. But nothing else runs
-between them, so they need no task and no lock: that takes a tenth less time.
+"""A new file where all members are disks that answer at once: its create, and its flush. The steps are those of
+new_files.py and of `OnePlace.flush`. But nothing else runs between them, so they need no task and no lock.
 
-If a step fails, it is undone, and new_files.py begins anew: only that file knows what to do about an error.
+If a step of a create fails, it is undone, and new_files.py begins anew: only that file knows what to do about an error.
 """
 
 from __future__ import annotations
 
 import os
+from collections.abc import Awaitable
 from contextlib import suppress
 from stat import S_IFREG
 from typing import Any
 
-from volgraph.graph import Call, Fd, Gfid, Loc, Made, Translator
+from volgraph.graph import Acknowledged, Call, Fd, Gfid, Loc, Made, Translator
 
 from .intents import intent_to_make
-from .labels import label_of_new_file
+from .labels import label_of_new_file, set_label
 from .leases import Lease
 from .members import Members
 from .new_files import NOT_ENTERED, wanted_gfid
 from .schedulers import Scheduler
-from .using import opened_under
+from .using import flushed, opened_under
 from .verdict import ABSENT, merged
 
 
@@ -52,6 +53,22 @@ def create_at_once(
     opened_under(members, fd, flags | os.O_CREAT, lease or Lease(child, held=False))
     entry, made = entry.value, made.value
     return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
+
+
+def flush_at_once(members: Members, call: Call, fd: Fd, holder: Translator) -> Awaitable[Acknowledged]:
+    """The fd is open on `holder`, under its lease."""
+    reply = holder.flush(call, fd)
+    if fd.gfid in members.written:
+        flushed(members, fd.gfid)
+        try:
+            found: Any = holder.fstat(members.brief, fd)  # a `ReadyReply`
+            iatt = found.value.iatt
+            members.count_filled(holder, iatt.st.st_size)
+            if members.disk_of(holder):
+                set_label(members, fd.gfid, holder, iatt)
+        except OSError:  # the next flush or `volgraph heal` writes the label
+            pass
+    return reply
 
 
 def _undone(members: Members, child: Translator, gfid: Gfid, loc: Loc) -> bool:

@@ -4,10 +4,11 @@ disk is away. The label is an xattr of the file's stand-in in the namespace."""
 from __future__ import annotations
 
 import struct
+from collections.abc import Awaitable
 from contextlib import suppress
 from functools import lru_cache
 
-from volgraph.graph import Fd, Gfid, Iatt, Loc, LookedUp, Translator
+from volgraph.graph import Acknowledged, Fd, Gfid, Iatt, Loc, LookedUp, Translator
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.missed import CLOCKS_DIFFER_NS
 
@@ -32,8 +33,7 @@ class Label:
     mtime_ns: int = 0
 
     def encode(self) -> bytes:
-        mtime_ns = max(-_TIME_MAX, min(self.mtime_ns, _TIME_MAX))  # a disk takes times after the year 2262, too
-        return _LABEL.pack(_VERSION, bytes.fromhex(self.disk), self.size, mtime_ns)
+        return _encoded(self.disk, self.size, self.mtime_ns)
 
     @classmethod
     def of(cls, members: Members, entry: LookedUp) -> Label | None:
@@ -59,6 +59,12 @@ class Label:
         )
 
 
+def _encoded(disk: str, size: int, mtime_ns: int) -> bytes:
+    if not -_TIME_MAX <= mtime_ns <= _TIME_MAX:  # a disk takes times after the year 2262, too
+        mtime_ns = _TIME_MAX if mtime_ns > 0 else -_TIME_MAX
+    return _LABEL.pack(_VERSION, bytes.fromhex(disk), size, mtime_ns)
+
+
 def start_of_label(disk: str) -> bytes:
     """The first `START_BYTES` of each label that names this disk. A listing has too many to decode them."""
     return Label(disk).encode()[:START_BYTES]
@@ -69,11 +75,11 @@ def label_of_new_file(disk: str) -> bytes:
     return Label(disk).encode()
 
 
-async def set_label(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> None:
+def set_label(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> Awaitable[Acknowledged]:
     """Write what the holder says. Its disk must have an id."""
     members.change.resolve(None)
-    label = Label(members.disk_of(holder), iatt.size, iatt.mtime_ns)
-    await members.namespace.setxattr(members.brief, Loc(gfid), {members.keys.label: label.encode()})
+    label = _encoded(members.disk_of(holder), iatt.st.st_size, iatt.st.st_mtime_ns)
+    return members.namespace.setxattr(members.brief, Loc(gfid), {members.keys.label: label})
 
 
 async def write_label(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> None:
@@ -95,8 +101,6 @@ async def label_written(members: Members, fd: Fd, holder: Translator) -> None:
 
 
 async def label_filled(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> None:
-    """A file has got its contents. They count against the room of its disk."""
-    members.filled[holder] += iatt.size
-    members.filled_in_all += iatt.size
-    members.last_size = iatt.size
+    """A file has got its contents."""
+    members.count_filled(holder, iatt.size)
     await write_label(members, gfid, holder, iatt)

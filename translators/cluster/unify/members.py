@@ -271,6 +271,12 @@ class Members:
         state.lease, state.only_listed = self.leases.known_since(place, since), False
         return state.lease
 
+    def count_filled(self, holder: Translator, size: int) -> None:
+        """A file has got its contents. They count against the room of its disk."""
+        self.filled[holder] += size
+        self.filled_in_all += size
+        self.last_size = size
+
     def new_id(self) -> str:
         """The id of a new disk, as hexadecimal digits."""
         return self.unify.seams.new_gfid().hex()

@@ -35,6 +35,7 @@ from volgraph.graph import (
 )
 
 from . import access_lists
+from .at_once import flush_at_once
 from .blame import noting_blame
 from .holders import asks_for_truth
 from .labels import label_written, write_label
@@ -183,7 +184,13 @@ class OnePlace(Translator):
             lambda source, _: self._writing(call, fd_out, lambda target, _: copy(source, target)),
         )
 
-    async def flush(self, call: Call, fd: Fd) -> Acknowledged:
+    def flush(self, call: Call, fd: Fd) -> Awaitable[Acknowledged]:
+        state: Opened | None = fd.slots.get(self)
+        if state is not None and state.lease.held and self.members.answer_at_once:
+            return flush_at_once(self.members, call, fd, state.lease.place)
+        return self._flush(call, fd)
+
+    async def _flush(self, call: Call, fd: Fd) -> Acknowledged:
         async def flush_and_label(place: Translator, _: Loc) -> Acknowledged:
             reply = await place.flush(call, fd)
             flushed(self.members, fd.gfid)

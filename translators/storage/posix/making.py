@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import errno
 import os
-import stat as mode_bits
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from stat import S_IFDIR, S_IFLNK, S_IMODE, S_ISGID, S_IWUSR
 
 import attrs
 
@@ -27,8 +27,7 @@ from .. import acl
 from ..heal_index import INDEXES, index_of
 from ..name_rules import requested_gfid, requested_xattrs
 from .brick import Brick, new_name
-from .failed_calls import attempt, is_at
-from .handles import handle_name
+from .failed_calls import is_at
 from .places import Where, where
 
 Build = Callable[[int, bytes, int], int]
@@ -65,44 +64,23 @@ class Making:
         """
         brick, loc = self.brick, self.loc
         self.gfid, self.xattrs = requested_gfid(self.call), requested_xattrs(self.call)
-        self._keeps_group = bool(self.parent_st.st_mode & mode_bits.S_ISGID)
+        self._keeps_group = self.parent_st.st_mode & S_ISGID != 0
         brick.unsynced_handles.named(loc.parent, self.gfid)
+        if self.file is not None and brick.metadata.apart and any(map(index_of, self.xattrs)):
+            raise fail(errno.ENOSYS, "a loss of power could keep the file and lose its marks")
         try:
-            return self._make()
+            if not (self._keeps_group or self.inherits_acl):
+                if self.kind != S_IFDIR:
+                    if brick.links:
+                        return self._make_by_handle()
+                elif brick.privileged or self.mode & S_IWUSR:  # else an ordinary user could not move it
+                    return self._make_directory()
+            return self._make_in_place()
         except BaseException:
             if self.descriptor >= 0:
                 brick.disk.close(self.descriptor)
                 self.descriptor = -1
             raise
-
-    def _make(self) -> Iatt:
-        brick, loc = self.brick, self.loc
-        if self.file is not None and brick.metadata.apart and any(map(index_of, self.xattrs)):
-            raise fail(errno.ENOSYS, "a loss of power could keep the file and lose its marks")
-        if self._keeps_group or self.inherits_acl or not self._can_be_moved():
-            if self.file is not None:  # a crash would leave a part of it at its name
-                raise fail(errno.EOPNOTSUPP, os.fsdecode(loc.name))
-            self._check_gfid()
-            self._make_in_place()
-            found = brick.find_and_repair(loc.parent, self.parent_fd, loc.name)
-            self.hidden = found.hidden
-            return found.iatt
-        if self.kind == mode_bits.S_IFDIR:
-            self._check_free()
-            self._check_gfid()
-            return Iatt(self.gfid, self._latest(self._make_directory(), self.parent_fd, loc.name))
-        if not brick.gfid_seems_free(self.gfid):
-            self._check_gfid()
-        st = self._latest(self._make_by_handle(), brick.fd, handle_name(self.gfid))
-        brick.learn(self.gfid, st)
-        self.hidden = 1
-        return Iatt(self.gfid, st, st.st_nlink - 1)  # `st` may be from before it had its name
-
-    def _latest(self, st: os.stat_result, dir_fd: int, name: bytes) -> os.stat_result:
-        """The attributes for the reply. `st`: those from before the object had its name."""
-        if self.call.attributes or acl.ACCESS in self.xattrs:  # such a list changes the mode
-            return self._stat(dir_fd, name)
-        return st
 
     def _check_free(self) -> None:
         """EEXIST the name exists. Only a new directory needs this: it is moved to its name, and would replace an empty
@@ -116,95 +94,115 @@ class Making:
         if not self.brick.gfid_is_free(self.gfid):
             raise fail(errno.EEXIST, self.gfid.text)
 
-    def _can_be_moved(self) -> bool:
-        """False for a directory that an ordinary user could not write: that user may not move it."""
-        if self.kind == mode_bits.S_IFDIR:
-            return self.brick.privileged or bool(self.mode & mode_bits.S_IWUSR)
-        return self.brick.links
-
-    def _make_by_handle(self) -> os.stat_result:
-        brick = self.brick
-        handle = brick.handles.prepare_once(self.gfid)
+    def _make_by_handle(self) -> Iatt:
+        brick, gfid = self.brick, self.gfid
+        if not brick.gfid_seems_free(gfid):
+            self._check_gfid()
+        handle = brick.handles.prepare_once(gfid)
         try:
             self._build_apart(handle)
         except FileNotFoundError:
-            brick.handles.prepare(self.gfid)
+            brick.handles.prepare(gfid)
             self._build_apart(handle)
         except FileExistsError:
             self._check_gfid()
             self._build_apart(handle)
+        st, name = None, self.loc.name
         try:
             st = self._set_metadata(brick.fd, handle)
-            failed = self._give_name(
-                lambda: brick.disk.link(
-                    handle, self.loc.name, src_dir_fd=brick.fd, dst_dir_fd=self.parent_fd, follow_symlinks=False
-                ),
-                st,
-            )
-        except BaseException:
-            self._undo(lambda: brick.disk.unlink(handle, dir_fd=brick.fd))
+            brick.disk.link(handle, name, src_dir_fd=brick.fd, dst_dir_fd=self.parent_fd, follow_symlinks=False)
+        except BaseException as error:
+            if not self._has_name_despite(error, st):
+                self._undo(brick.fd, handle)
+                self._refuse_existing(error, st)
             raise
-        if failed is not None:
-            raise failed
-        return st
+        if self.call.attributes or acl.ACCESS in self.xattrs:  # such a list changes the mode
+            st = self._stat(brick.fd, handle)
+        brick.learn(gfid, st)
+        self.hidden = 1
+        return Iatt(gfid, st, st.st_nlink - 1)  # `st` may be from before it had its name
 
-    def _make_directory(self) -> os.stat_result:
+    def _make_directory(self) -> Iatt:
         brick, loc = self.brick, self.loc
-        fresh = new_name(self.gfid)
+        self._check_free()
+        self._check_gfid()
+        st, fresh = None, new_name(self.gfid)
         self._build_apart(fresh)
         try:
-            st = self._set_metadata(brick.fd, fresh)
+            made = self._set_metadata(brick.fd, fresh)
             brick.handles.point(self.gfid, (loc.parent, loc.name))
-            failed = self._give_name(
-                lambda: brick.disk.rename(fresh, loc.name, src_dir_fd=brick.fd, dst_dir_fd=self.parent_fd), st
-            )
-        except BaseException:
-            self._undo(lambda: brick.disk.rmdir(fresh, dir_fd=brick.fd))
-            brick.handles.remove(self.gfid)
+            st = made
+            brick.disk.rename(fresh, loc.name, src_dir_fd=brick.fd, dst_dir_fd=self.parent_fd)
+        except BaseException as error:
+            if not self._has_name_despite(error, st):
+                self._undo(brick.fd, fresh)
+                brick.handles.remove(self.gfid)
+                self._refuse_existing(error, st)
             raise
-        if failed is not None:
-            raise failed
-        return st
+        if self.call.attributes or acl.ACCESS in self.xattrs:
+            st = self._stat(self.parent_fd, loc.name)
+        return Iatt(self.gfid, st)
 
-    def _give_name(self, call: Callable[[], None], st: os.stat_result) -> OSError | None:
-        """Give the object its name. Returns the disk's error if the object has its name in spite of it. EEXIST."""
-        try:
-            return attempt(call, lambda: is_at(self.brick.disk, self.parent_fd, self.loc.name, st))
-        except FileExistsError as error:
+    def _has_name_despite(self, error: BaseException, st: os.stat_result | None) -> bool:
+        """A disk may report an error although it has given the name (see failed_calls.py): then the object stays.
+        `st`: its attributes, None if the error came before that step."""
+        if st is None or not isinstance(error, OSError):
+            return False
+        return is_at(self.brick.disk, self.parent_fd, self.loc.name, st)
+
+    def _refuse_existing(self, error: BaseException, st: os.stat_result | None) -> None:
+        """EEXIST with the name that the caller knows, in the place of a path below `.glusterfs`."""
+        if st is not None and isinstance(error, FileExistsError):
             raise fail(errno.EEXIST, os.fsdecode(self.loc.name)) from error
 
     def _build_apart(self, name: bytes) -> None:
         """Make the bare object in a folder of the brick. If the disk reports an error, remove the object in case it was
         made."""
-        disk, fd = self.brick.disk, self.brick.fd
         try:
-            self._build(fd, name)
+            self.descriptor = self.build(self.brick.fd, name, self.mode)
         except (FileNotFoundError, FileExistsError):
             raise
         except OSError:
-            remove = disk.rmdir if self.kind == mode_bits.S_IFDIR else disk.unlink
             with suppress(OSError):
-                remove(name, dir_fd=fd)
+                self._remove(name, dir_fd=self.brick.fd)
             raise
 
-    def _make_in_place(self) -> None:
+    @property
+    def _remove(self) -> Callable[..., None]:
+        return self.brick.disk.rmdir if self.kind == S_IFDIR else self.brick.disk.unlink
+
+    def _make_in_place(self) -> Iatt:
         """Make the object at its name. It gets its handle when `find_and_repair` finds it."""
-        disk, name = self.brick.disk, self.loc.name
-        self._build(self.parent_fd, name)
+        name = self.loc.name
+        if self.file is not None:  # a crash would leave a part of it at its name
+            raise fail(errno.EOPNOTSUPP, os.fsdecode(name))
+        self._check_gfid()
+        self.descriptor = self.build(self.parent_fd, name, self.mode)
         try:
             self._set_metadata(self.parent_fd, name)
         except BaseException:
-            remove = disk.rmdir if self.kind == mode_bits.S_IFDIR else disk.unlink
-            self._undo(lambda: remove(name, dir_fd=self.parent_fd))
+            self._undo(self.parent_fd, name)
             raise
-
-    def _build(self, dir_fd: int, name: bytes) -> None:
-        self.descriptor = self.build(dir_fd, name, self.mode)
+        found = self.brick.find_and_repair(self.loc.parent, self.parent_fd, name)
+        self.hidden = found.hidden
+        return found.iatt
 
     def _set_metadata(self, dir_fd: int, name: bytes) -> os.stat_result:
         """Set owner, mode, gfid and extended attributes. Returns the attributes from before the last two."""
         brick, call = self.brick, self.call
         st = self._stat(dir_fd, name)
+        is_as_wanted = st.st_mode == self.kind | self.mode and st.st_uid == call.uid and st.st_gid == call.gid
+        if not is_as_wanted or self.file is not None:
+            st = self._set_owner_and_mode(dir_fd, name, st)
+        at: Where = self.descriptor if self.descriptor >= 0 else where(dir_fd, name)
+        brick.metadata.record(self.gfid, at, st, (self.loc.parent, self.loc.name), new=True)
+        if self.xattrs:
+            brick.marks.set_first(self.gfid, at, self.xattrs)
+        return st if self.file is None else self._fill(self.file)
+
+    def _set_owner_and_mode(self, dir_fd: int, name: bytes, st: os.stat_result) -> os.stat_result:
+        """`st`: the attributes until now. Returns those from now on."""
+        brick, call = self.brick, self.call
         if brick.privileged:
             uid, gid = call.uid, st.st_gid if self._keeps_group else call.gid
             if self.file is not None:
@@ -213,16 +211,12 @@ class Making:
             if (st.st_uid, st.st_gid) != (uid, gid):
                 brick.disk.chown(name, uid, gid, dir_fd=dir_fd, follow_symlinks=False)
                 st = self._stat(dir_fd, name)
-        if self.kind != mode_bits.S_IFLNK and not self.inherits_acl:
-            mode = self.mode | (st.st_mode & mode_bits.S_ISGID if self._keeps_group else 0)
-            if mode_bits.S_IMODE(st.st_mode) != mode:
+        if self.kind != S_IFLNK and not self.inherits_acl:
+            mode = self.mode | (st.st_mode & S_ISGID if self._keeps_group else 0)
+            if S_IMODE(st.st_mode) != mode:
                 brick.chmod(dir_fd, name, mode)
                 st = self._stat(dir_fd, name)
-        at: Where = self.descriptor if self.descriptor >= 0 else where(dir_fd, name)
-        brick.metadata.record(self.gfid, at, st, (self.loc.parent, self.loc.name), new=True)
-        if self.xattrs:
-            brick.marks.set_first(self.gfid, at, self.xattrs)
-        return st if self.file is None else self._fill(self.file)
+        return st
 
     def _fill(self, file: WholeFile) -> os.stat_result:
         """Write the contents, and set the times. ENOSPC. Returns the attributes from then on."""
@@ -242,9 +236,9 @@ class Making:
             return self.brick.disk.fstat(self.descriptor)
         return self.brick.disk.stat(name, dir_fd=dir_fd, follow_symlinks=False)
 
-    def _undo(self, remove: Callable[[], None]) -> None:
+    def _undo(self, dir_fd: int, name: bytes) -> None:
         with suppress(OSError):
-            remove()
+            self._remove(name, dir_fd=dir_fd)
         with suppress(OSError):
             self.brick.metadata.forget(self.gfid)
         with suppress(OSError):
