@@ -16,7 +16,7 @@ from volgraph.graph.lazy_attrs import frozen
 from volgraph.graph.translator import ELSEWHERE, IN_SPEC, MAKE_WRITABLE
 
 from .attaching import state_of
-from .next_command import IF_REFUSED, NextCommand, commands_in
+from .next_command import FIRST, IF_REFUSED, NextCommand, commands_in
 from .shell_words import SpecWords, quoted
 from .status import NOT_USED_YET, READ_ONLY, UNIFY, HealProgress, NodeStatus, missed
 from .status_json import Fields, node_as_json, node_from_json, unreadable
@@ -112,7 +112,7 @@ def judged(tree: NodeStatus, spec: SpecWords) -> Health:
     commands = dict[object, NextCommand]()
     for each in (command for found in findings for command in found.commands):
         commands.setdefault(each if each.host else each.line, each)  # each machine has to get its own
-    in_order = list(commands.values())
+    in_order = sorted(commands.values(), key=lambda each: not each.purpose.startswith(FIRST))
     if any(" --accept " in each.line for each in in_order):  # `--adopt` is refused while a disk is kept out
         in_order.sort(key=lambda each: " --adopt " in each.line)
     return Health(verdict, sentence, tree, tuple(in_order))

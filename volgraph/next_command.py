@@ -28,6 +28,8 @@ MOUNTED_WRONG = re.compile(r"\(to mount it right: umount (.+?); then (mount that
 WRITABLE = re.compile(re.escape(MAKE_WRITABLE) + r"([^;)]+)")
 IF_REFUSED = "; if it has errors, unmount it and run fsck, or copy it to a new disk with cp -a"
 """The kernel makes a disk with errors read-only, and may refuse to take that back."""
+FIRST = "first, if the disk has errors:"
+"""Such a command is listed before all others: a write may be the end of that disk."""
 HANGS = re.compile(r"the server on ([^\s)]+) hangs")
 GLUSTER = re.compile(
     r"to (start it|let this client in|allow changes): (gluster volume [a-z]+ [\w-]+ [\w.-]+(?: on| off)?)", re.ASCII
@@ -93,7 +95,7 @@ def commands_in(advice: str, names: Collection[str], spec: SpecWords) -> Iterato
         if _says(advice, f"heal --forget {name}"):
             yield NextCommand(spec.command("heal", "--forget", name), f"only if {name} is lost for good")
         if _says(advice, f"drain {name} saves its files"):
-            saves = f"first, if the disk has errors: copies the files of {name} to the other disks"
+            saves = f"{FIRST} copies the files of {name} to the other disks"
             yield NextCommand(f"{spec.command('drain')} {quoted(name)}", saves)
         if _says(advice, f"drain {name} empties it"):
             yield NextCommand(f"{spec.command('drain')} {quoted(name)}", f"moves all files of {name} to the others")

@@ -340,6 +340,15 @@ def test_a_disk_that_can_only_be_read_is_made_writable_before_a_heal() -> None:
     assert health.commands[0].purpose.startswith("makes the disk of b writable, on its server; if it has errors")
 
 
+def test_the_files_of_a_read_only_disk_of_a_pool_are_saved_before_it_is_made_writable() -> None:
+    way_back = "make its disk writable: mount -o remount,rw /mnt/b"
+    disks = (copy("a"), copy("b", "down", reason="brick /mnt/b: Read-only file system", way_back=way_back))
+    health = ("b can only be read (drain b saves its files)",)
+    pool = NodeStatus("pool", "cluster/unify", "up", children=disks, health=health)
+
+    assert typed(judged(pool, SpecWords("p.vol"))) == ["volgraph drain p.vol b", "mount -o remount,rw /mnt/b"]
+
+
 def test_a_copy_that_is_down_as_its_disk_can_only_be_read_names_the_command_that_helps() -> None:
     way_back = "make its disk writable: mount -o remount,rw /mnt/b"
     away = copy("b", "down", reason="brick /mnt/b/photos: Read-only file system", way_back=way_back)
