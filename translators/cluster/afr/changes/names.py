@@ -325,6 +325,9 @@ class NameChanges:
         if fop is Translator.create and self._afr.servers:
             how += (self._begin_newborn,)
         if first.parent == directory and self._sharing_is_on and self._transactions.may_keep(directory):
+            if seen is not None and self._transactions.goes_on_without_a_child(directory):
+                # That child may have the latest bytes of the file. If it missed the removal, the file would come back.
+                await self._transactions.close(directory)
             if emptied is None:
                 shared = self._transactions.entered(directory, names) or await self._enter(call, Loc(directory), names)
                 settled_in = NO_GENERATION
@@ -353,8 +356,18 @@ class NameChanges:
             states = [(loc, copies.inodes[loc.parent]) for loc in touched]
             unsettled = [loc for loc, state in states if state.split or not copies.quorum.met(state.readable)]
             await self._settle(unsettled)
+            await self._make_one_copy_good_in_both(call, _marked(touched))
             if generation == copies.generation:  # else other copies take part now
                 return
+
+    async def _make_one_copy_good_in_both(self, call: Call, directories: Sequence[Gfid]) -> None:
+        """A move needs a copy that has all names of both directories. If each copy has missed some in one of them, the
+        names are healed first."""
+        afr = self._afr
+        for gfid in directories if len(directories) > 1 else ():
+            one, other = [await readable_for(afr, call, Loc(each)) for each in directories]
+            if one and other and one.isdisjoint(other):
+                await afr.healer.heal_directory(gfid)
 
     async def _settle(self, touched: Sequence[Loc]) -> None:
         """The change needs a copy that has missed names here: the others are no quorum, or have missed some, too. So

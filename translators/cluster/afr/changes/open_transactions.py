@@ -360,6 +360,11 @@ class OpenTransactions:
     def is_open(self, gfid: Gfid) -> bool:
         return gfid in self._by_gfid
 
+    def goes_on_without_a_child(self, gfid: Gfid) -> bool:
+        """Has the object's transaction dropped a child that is up? It has refused an earlier change."""
+        transaction = self._by_gfid.get(gfid)
+        return transaction is not None and not self._afr.copies.up <= transaction.live
+
     def contended(self, gfid: Gfid, is_dir: bool) -> None:
         """Another client wants the lock of an object. If it is a directory, changes lock only single names of it for
         some time. If two clients took the whole directory from each other at each change, it would cost both more."""

@@ -335,7 +335,9 @@ class Transaction:
             self.error = self.error or fail(errno.ECANCELED, self.afr.name)
             return False
         if self.good and self.good.isdisjoint(self.live):
-            self.error = combined_error(self.failures)
+            index = self.afr.copies.index  # another copy may have failed only because it lacks the object
+            of_good = [failure for failure in self.failures if index[failure.child] in self.good]
+            self.error = combined_error(of_good or self.failures)
             return False
         if self._incomplete and not self.good:
             self.error = only_a_part(self.afr, self.gfids[0], self._incomplete)

@@ -849,6 +849,13 @@ class Crawler:
         cannot be done now. `frees`: the caller is about to change the name."""
         return await self._settle(Run(), directory, name, frees)
 
+    async def heal_directory(self, gfid: Gfid) -> None:
+        """Heal the names of a directory while a caller waits, and take its marks back. What cannot be done now stays on
+        record, and contents follow in the background."""
+        with suppress(OSError, NotNow, SplitBrain), self._faults.as_errors(gfid):
+            await heal_object(Healing(self.afr, gfid, self.afr.copies.own_call()), untold)
+        self.wake()
+
     async def settle_place(self, parent: Gfid, directory: Gfid) -> bool:
         """The same for a directory that copies have at different places. Until it has one place, what a caller removes
         at the old one would go from the new one, too. EIO: it takes a heal of everything."""
