@@ -1,4 +1,4 @@
-"""A create over disks that answer at once takes steps of its own."""
+"""A create and a flush over disks that answer at once take steps of their own."""
 
 import errno
 import os
@@ -16,6 +16,7 @@ from tests.translators.storage.sick import seams_with, until
 from volgraph.healing import look_over
 from volgraph.translators import Posix, Unify
 from volgraph.translators.cluster.unify import new_files
+from volgraph.translators.cluster.unify.one_place import OnePlace
 from volgraph.translators.storage.posix.read_only_disk import CHANGING_CALLS
 
 pytestmark = pytest.mark.anyio
@@ -64,6 +65,7 @@ async def test_it_does_what_the_usual_steps_do(tmp_path: Path, monkeypatch: pyte
         await warmed_up(vol)
         with monkeypatch.context() as patch:
             patch.delattr(new_files.NewFile, "make")
+            patch.delattr(OnePlace, "_flush")
             async with await vol.open("/new", "xb") as file:
                 await file.write(b"text")
         with pytest.raises(FileExistsError):
@@ -73,6 +75,25 @@ async def test_it_does_what_the_usual_steps_do(tmp_path: Path, monkeypatch: pyte
     holder.rename(tmp_path / "away")
     async with volgraph.open(top := pool(tmp_path)) as vol:
         assert holder.name in top.kept_out
+        assert (await vol.stat("/new")).st_size == 4
+
+
+async def test_a_file_is_closed_though_its_label_cannot_be_written_and_a_heal_writes_it(tmp_path: Path) -> None:
+    def refuse() -> None:
+        raise OSError(errno.ENOSPC, "no room for the label")
+
+    disk = Watched()
+    async with volgraph.open(pool(tmp_path), seams=seams_with(disk)) as vol:
+        await warmed_up(vol)
+        file = await vol.open("/new", "xb")
+        await file.write(b"text")
+        disk.before_change = refuse
+        await file.close()
+        del disk.before_change
+        assert await vol.read_bytes("/new") == b"text"
+        assert await whole_files(vol) == {"new"}
+    next(tmp_path.glob("[ab]/new")).parent.rename(tmp_path / "away")
+    async with volgraph.open(pool(tmp_path)) as vol:
         assert (await vol.stat("/new")).st_size == 4
 
 
