@@ -78,6 +78,17 @@ def test_a_photo_that_is_renamed_on_one_disk_is_adopted_as_a_file_of_its_own(new
         assert {vol.read_bytes(path) for path in others} == {b"precious"}
 
 
+def test_the_adoption_of_two_different_files_of_one_name_tells_the_conflict(run: Run) -> None:
+    Path("red/one.jpg").write_bytes(b"red")
+    Path("blue/one.jpg").write_bytes(b"of the blue disk")
+
+    status, told = run("heal", "--adopt", "home.vol")
+
+    assert status == 1
+    assert "1 in conflict" in told
+    assert "heal --resolve source=blue home.vol:/one.jpg" in told
+
+
 # --- a mirror that lacks a copy --------------------------------------------------------------------------------------
 
 

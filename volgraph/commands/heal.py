@@ -209,6 +209,12 @@ async def heal(args: argparse.Namespace) -> int:
         try:
             with _saying_how_to_go_on(args):
                 found = adopted + await look_over(volume.graph, where.path, args.adopt, args.keep, not args.info)
+                if not args.info and any(each.kind == "adopted" for each in found):
+                    # Only now do the mirrors below know these files, and find that their copies differ.
+                    again = await _healed(args, volume, where, healed)
+                    again.healed[:0] = report.healed
+                    again.unlisted += report.unlisted
+                    report = again
         except OSError:
             if report.items and args.format != "json":  # no later heal can tell which names have come back
                 healed.end(report.healed)
