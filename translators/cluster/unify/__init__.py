@@ -2,6 +2,7 @@
 
     unify                every fop, the options, and when a unify is up
     members              the namespace and the children: which are up, and which answers for an object
+    dead_disks           a disk that has just died counts as away at once
     own_keys             the extended attributes that a unify keeps for itself
     one_place            the fops that one member answers alone: contents, xattrs, locks
     using                how such a fop finds the member, also while files move

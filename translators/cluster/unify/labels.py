@@ -53,7 +53,10 @@ class Label:
         return self.mtime_ns - file.mtime_ns > (0 if file.size != self.size else CLOCKS_DIFFER_NS)
 
     def on(self, entry: Iatt) -> Iatt:
-        """The attributes of the file: what the namespace has, with the size and time of the label."""
+        """The attributes of the file: what the namespace has, with the size and time of the label. A file that was
+        never written has those of its stand-in: a job that removes old files would take the year 1970 for true."""
+        if not self.size and not self.mtime_ns:
+            return entry
         return entry.replaced(
             size=self.size, blocks=-(-self.size // 512), mtime_ns=self.mtime_ns, ctime_ns=self.mtime_ns
         )

@@ -19,6 +19,7 @@ from volgraph.graph.seams import Clock
 from volgraph.graph.tasks import Tasks
 from volgraph.translators.storage.posix import Posix
 
+from .dead_disks import dead_as_away
 from .journal import Journal
 from .leases import Lease, Leases
 from .mirrors_below import why_maybe_old
@@ -235,9 +236,10 @@ class Members:
         """Call a fop on every child. One that is kept out answers ENOTCONN, as one that is down does: its empty disk
         would say that it has no files."""
         if not self.kept_out:
-            return await fan_out(self.children, fop, *args, **kwargs)
+            return await dead_as_away(await fan_out(self.children, fop, *args, **kwargs))
         away = {child: self.why_away(child) for child in self.children if child.name in self.kept_out}  # as it is now
-        answers = iter(await fan_out([child for child in self.children if child not in away], fop, *args, **kwargs))
+        asked = [child for child in self.children if child not in away]
+        answers = iter(await dead_as_away(await fan_out(asked, fop, *args, **kwargs)))
         return [
             Outcome(child, error=fail(errno.ENOTCONN, away[child])) if child in away else next(answers)
             for child in self.children

@@ -10,12 +10,14 @@ full holder does it when it has room.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Sequence
 from contextlib import suppress
 
 from volgraph.graph import NULL_GFID, Call, Loc, Removed, Renamed, Translator, fan_out
 
 from ..one_reply import first_error
+from .dead_disks import dead_as_away
 from .debts import owe_for
 from .directory_heal import explained
 from .finishing import finish, undo_move
@@ -97,6 +99,9 @@ async def _move(
     if any(each.ok for each in outcomes) if source.is_dir else target is not None:
         # A full disk moves it later, as one that is away does. So does one that is back and still lacks the old name.
         later = [each.child for each in outcomes if each.errno in {*NO_ROOM, *ABSENT}]
+        if source.is_dir:  # and one that has just died
+            failed = await dead_as_away([each for each in outcomes if each.errno != errno.ENOTCONN])
+            later += [each.child for each in failed if each.errno == errno.ENOTCONN]
         await owe_for(members, source.gfid, later, old, new)
         outcomes = [each for each in outcomes if each.child not in later]
         movers = [each.child for each in outcomes]

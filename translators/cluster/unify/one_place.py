@@ -75,8 +75,14 @@ class OnePlace(Translator):
         self.members.written.add(fd.gfid)
         return at_fd(self.members, call, fd, wind)
 
-    def readlink(self, call: Call, loc: Loc, size: int) -> Awaitable[Target]:
-        return self._at_loc(call, loc, lambda place, loc: place.readlink(call, loc, size))
+    async def readlink(self, call: Call, loc: Loc, size: int) -> Target:
+        """The stand-in of a symlink has the same target. It answers while the holder is away."""
+        try:
+            return await self._at_loc(call, loc, lambda place, loc: place.readlink(call, loc, size))
+        except OSError as error:
+            if error.errno != errno.ENOTCONN or asks_for_truth(call):
+                raise
+        return await self.members.namespace.readlink(call, loc, size)
 
     # --- fops: contents, all on the holder ---------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from typing import Any, TypeVar, cast
 from volgraph.graph import NULL_GFID, Call, Fd, Gfid, Loc
 
 from .brick import Brick
+from .failed_calls import OF_DEAD_DISKS
 from .places import Found
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -24,7 +25,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 def retry_with_owner_access(fop: F) -> F:
     """Retry a fop of the system itself that the kernel refused, with the owner's permission bits added. The fop must
-    act when it is called, not when it is awaited."""
+    act when it is called, not when it is awaited. An error of the disk itself also brings the health check forward."""
 
     @wraps(fop)
     def retrying(self: Any, call: Call, *args: Any, **kwargs: Any) -> Any:
@@ -35,8 +36,8 @@ def retry_with_owner_access(fop: F) -> F:
             if call.pid >= 0 or brick.privileged:
                 raise
         except OSError as error:
-            if error.errno == errno.EROFS and not self.node.brick.read_only:
-                self.node.brick.when_astray()  # Linux has made the disk read-only: no need to wait for the next check
+            if error.errno in OF_DEAD_DISKS or (error.errno == errno.EROFS and not self.node.brick.read_only):
+                self.node.brick.when_astray()  # the disk may have died: no need to wait for the next health check
             raise
         with with_owner_access(brick, _objects(args)):
             return fop(self, call, *args, **kwargs)
