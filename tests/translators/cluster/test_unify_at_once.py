@@ -22,10 +22,11 @@ from volgraph.translators.storage.posix.read_only_disk import CHANGING_CALLS
 pytestmark = pytest.mark.anyio
 
 
-def pool(folder: Path) -> Unify:
+def pool(folder: Path, checks: float = 0) -> Unify:
     for name in "abn":
         (folder / name).mkdir(parents=True, exist_ok=True)
-    a, b, n = (Posix(name, directory=str(folder / name), io_mode="inline", health_check_interval=0) for name in "abn")
+    how: dict[str, Any] = {"io_mode": "inline", "health_check_interval": checks}
+    a, b, n = (Posix(name, directory=str(folder / name), **how) for name in "abn")
     return Unify("pool", [a, b], namespace=n)
 
 

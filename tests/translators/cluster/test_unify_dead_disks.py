@@ -59,7 +59,7 @@ CHANGES: dict[str, tuple[Callable[[Any], Awaitable[object]], list[str]]] = {
 @pytest.mark.parametrize(("change", "names"), CHANGES.values(), ids=CHANGES.keys())
 async def test_programs_go_on_at_once_and_the_disk_follows_when_it_is_back(tmp_path: Path, change, names) -> None:
     disk = Dying()
-    async with volgraph.open(top := pool(tmp_path), seams=seams_with(disk)) as vol:
+    async with volgraph.open(top := pool(tmp_path, checks=3600), seams=seams_with(disk)) as vol:
         await vol.mkdir("/empty")
         await vol.mkdir("/full")
         for name in FILES:

@@ -7,14 +7,10 @@ did, the brick completes the operation, and still reports the error.
 
 from __future__ import annotations
 
-import errno
 import os
 from collections.abc import Callable
 
 from volgraph.graph.disk import Disk
-
-OF_DEAD_DISKS = frozenset((errno.EIO, errno.EUCLEAN))
-"""What a brick answers whose disk has just died. Only a health check tells that from one damaged object."""
 
 
 def attempt(call: Callable[[], object], happened: Callable[[], bool]) -> OSError | None:

@@ -455,6 +455,13 @@ class PosixLife(PosixSettings):
         if self._absent:
             await self._watch.look_again()
 
+    def calls_for_check(self, error: OSError) -> bool:
+        """May a fop have failed because the disk has died, or because Linux has made it read-only? Only a health check
+        tells a dead disk from one damaged object."""
+        if error.errno == errno.EROFS:
+            return self._opened is not None and not self._opened.read_only
+        return error.errno in (errno.EIO, errno.EUCLEAN) and self.health_check_interval > 0
+
     async def check_now(self) -> None:
         """Return when a health check has ended, or takes too long. Not more than one a second."""
         await self._watch.look_again()

@@ -6,7 +6,6 @@ for the length of the fop. The former mode is recorded first, so that the next s
 
 from __future__ import annotations
 
-import errno
 import os
 import stat as mode_bits
 from collections.abc import Callable, Iterator
@@ -17,7 +16,6 @@ from typing import Any, TypeVar, cast
 from volgraph.graph import NULL_GFID, Call, Fd, Gfid, Loc
 
 from .brick import Brick
-from .failed_calls import OF_DEAD_DISKS
 from .places import Found
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -36,8 +34,8 @@ def retry_with_owner_access(fop: F) -> F:
             if call.pid >= 0 or brick.privileged:
                 raise
         except OSError as error:
-            if error.errno in OF_DEAD_DISKS or (error.errno == errno.EROFS and not self.node.brick.read_only):
-                self.node.brick.when_astray()  # the disk may have died: no need to wait for the next health check
+            if self.node.calls_for_check(error):
+                self.node.brick.when_astray()
             raise
         with with_owner_access(brick, _objects(args)):
             return fop(self, call, *args, **kwargs)
