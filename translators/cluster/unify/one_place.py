@@ -60,9 +60,9 @@ class OnePlace(Translator):
     members: Members = attrs.field(init=False, repr=False)
 
     @property
-    def _not_open(self) -> Lease:
-        """Stands for the lease of an fd that was not opened here."""
-        return Lease(self, held=False)
+    def _not_open(self) -> Opened:
+        """Stands for an fd that was not opened here."""
+        return Opened(Lease(self, held=False), self.readv)
 
     def _at_loc(self, call: Call, loc: Loc, wind: Wind[R]) -> Awaitable[R]:
         return at_loc(self.members, call, loc, wind)
@@ -103,12 +103,13 @@ class OnePlace(Translator):
 
     def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Awaitable[Data]:
         try:
-            lease: Lease = fd.slots[self].lease
+            state: Opened = fd.slots[self]
         except KeyError:
-            lease = self._not_open
-        if not lease.held:
+            state = self._not_open
+        if not state.lease.held:
             return self._read(call, fd, size, offset, flags)
-        answer = lease.place.readv(call, fd, size, offset, flags)
+        read = state.readv
+        answer = read(call, fd, size, offset, flags)
         if isinstance(answer, ReadyReply):
             return answer
         return self._counted_read(answer, call, fd, size, offset, flags)
@@ -126,7 +127,7 @@ class OnePlace(Translator):
         try:
             state: Opened = fd.slots[self]
         except KeyError:
-            state = Opened(self._not_open)
+            state = self._not_open
         if not (lease := state.lease).held:
             return self._write(call, fd, data, offset, flags)
         if not state.noted:

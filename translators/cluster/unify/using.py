@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 from volgraph.graph import (
     Call,
+    Data,
     Fd,
     Flock,
     Gfid,
@@ -51,6 +52,8 @@ class Opened:
 
     lease: Lease
     """Its `place` is the node on which the fd is open."""
+    readv: Callable[..., Awaitable[Data]]
+    """That of this node. To find it for each read takes a third of the time that a unify adds."""
     flags: int = os.O_RDWR
     noted: bool = False
     """The file is among `Members.written`: the next write need not see to that."""
@@ -63,7 +66,7 @@ def opened(members: Members, fd: Fd, flags: int, place: Translator, since: int) 
 
 def opened_under(members: Members, fd: Fd, flags: int, lease: Lease) -> None:
     members.open_files.setdefault(fd.gfid, set()).add(fd)
-    fd.slots[members.unify] = Opened(lease, flags)
+    fd.slots[members.unify] = Opened(lease, lease.place.readv, flags)
 
 
 def closed(members: Members, fd: Fd) -> None:
