@@ -19,7 +19,7 @@ from .session import Session
 from .shared_memory import SharedMemory
 
 Answering: TypeAlias = Callable[[Caller, Node, Any], Awaitable[Buffer | int]]
-"""Returns the answer. An errno that each new file meets is returned, too: raising it takes longer than all the rest."""
+"""Returns the answer. An errno that each new file meets is returned, too, as raising it takes longer."""
 
 
 def answering(session: Session) -> dict[int, Answering]:

@@ -15,7 +15,7 @@
 how names change
     names                make and remove them: the order of the steps
     new_files            the steps of a new file
-    at_once              the same steps, where no member waits
+    at_once              the same steps, and those of a flush, where no member waits
     schedulers, policies which child gets a new file
     strays               what is in the way on a child is renamed
     moving               rename

@@ -53,7 +53,7 @@ class Opened:
     lease: Lease
     """Its `place` is the node on which the fd is open."""
     readv: Callable[..., Awaitable[Data]]
-    """That of this node. To find it for each read takes a third of the time that a unify adds."""
+    """The `readv` of that node. It is kept here, so that no read has to look it up."""
     flags: int = os.O_RDWR
     noted: bool = False
     """The file is among `Members.written`: the next write need not see to that."""

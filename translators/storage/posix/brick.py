@@ -77,7 +77,7 @@ class Brick:
     """The open files that have no name any more."""
     unsynced_handles: UnsyncedHandles = attrs.field(factory=UnsyncedHandles, init=False)
     when_astray: Callable[[], None] = attrs.field(default=lambda: None, init=False)
-    """Called when a fop finds that the brick's own directory was removed or moved."""
+    """Called when a fop finds that the brick's own directory was removed or moved, or that its disk may have died."""
     _uncleaned: dict[Gfid, Found] = attrs.field(factory=dict, init=False)
     """Objects without a name whose clean-up failed."""
     _gfids: dict[int, Gfid] = attrs.field(factory=dict, init=False)
