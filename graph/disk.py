@@ -94,6 +94,18 @@ class Disk:
 
         return sqlite3.connect(path, isolation_level=None)
 
+    def mounting_id(self, fd: int) -> str:
+        """Changes when the disk of an open file is plugged in again; for ext4, XFS and F2FS whenever it is mounted.
+        "" if the kernel does not tell, as for btrfs and tmpfs."""
+        try:
+            device = os.fstat(fd).st_dev
+            disk = f"/sys/dev/block/{os.major(device)}:{os.minor(device)}"
+            name = os.path.basename(os.readlink(disk))
+            mounted = [path for kind in ("ext4", "xfs", "f2fs") if os.path.exists(path := f"/sys/fs/{kind}/{name}")]
+            return str(os.stat([*mounted, disk][0]).st_ino)  # each new folder there gets a new number
+        except OSError:
+            return ""
+
     def boot_id(self) -> str:
         """Changes with each boot of the machine. So a killed process can be told from a machine that went down."""
         fd = self.open("/proc/sys/kernel/random/boot_id", os.O_RDONLY)

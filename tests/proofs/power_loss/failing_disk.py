@@ -16,8 +16,8 @@ from volgraph.graph.disk import Disk
 
 R = TypeVar("R")
 
-MADE_OF_OTHERS = frozenset(("mounts", "boot_id"))
-"""Calls of a `Disk` that consist of other calls."""
+MADE_OF_OTHERS = frozenset(("mounts", "boot_id", "mounting_id"))
+"""Calls of a `Disk` that consist of other calls, or do not touch the disk."""
 OPENING = frozenset(("open", "dup"))
 """Calls that return a descriptor."""
 MAY_BE_SHORT = frozenset(("pread", "preadv", "pwrite", "copy_file_range"))

@@ -398,6 +398,65 @@ async def test_a_disk_that_was_pulled_out_is_let_go_and_may_have_lost_writes(tmp
         assert hand.brick.suspect
 
 
+async def test_a_disk_that_has_failed_and_was_unmounted_may_have_lost_writes(tmp_path: Path) -> None:
+    """The kernel still lists it, as it does an encrypted one whose cable was pulled."""
+    home, disk = tmp_path / "home", Failing()
+    home.mkdir()
+    async with running(home, "auto", seams_with(disk), **OFTEN) as hand:
+        await hand.file(b"f", b"data")
+        disk.fail(errno.EIO)
+        await told(hand.brick, State.DOWN)
+        home.rename(tmp_path / "away")
+        await until(lambda: not _held(tmp_path))
+        disk.fail(0)
+        (tmp_path / "away").rename(home)
+        await told(hand.brick, State.UP)
+        assert hand.brick.suspect
+
+
+class Mounted(Disk):
+    """A disk that was mounted so many times."""
+
+    def __init__(self, times: str) -> None:
+        self.times = times
+
+    def mounting_id(self, fd: int) -> str:
+        return self.times
+
+
+@pytest.mark.parametrize(
+    ("then", "now", "killed", "suspect"),
+    [
+        ("1", "2", True, True),
+        ("1", "1", True, False),
+        ("1", "2", False, False),
+        ("", "2", True, False),
+        ("1", "", True, False),
+    ],
+)
+async def test_a_disk_that_was_mounted_anew_since_an_unclean_end(tmp_path: Path, then, now, killed, suspect) -> None:
+    record = tmp_path / ".glusterfs" / "volgraph.owner"
+    async with running(tmp_path, "auto", seams_with(Mounted(then))):
+        held = record.read_bytes()
+    if killed:
+        record.write_bytes(held)
+    async with running(tmp_path, "auto", seams_with(Mounted(now))) as hand:
+        assert hand.brick.suspect == suspect
+
+
+async def test_a_disk_that_was_unmounted_by_force_has_lost_nothing(tmp_path: Path) -> None:
+    home, disk = tmp_path / "home", Mounted("1")
+    home.mkdir()
+    async with running(home, "auto", seams_with(disk), **OFTEN) as hand:
+        await hand.file(b"f", b"data")
+        home.rename(tmp_path / "away")
+        await until(lambda: not _held(tmp_path))
+        disk.times = "2"
+        (tmp_path / "away").rename(home)
+        await told(hand.brick, State.UP)
+        assert not hand.brick.suspect
+
+
 def _held(directory: Path) -> list[str]:
     return [fd for fd in os.listdir("/proc/self/fd") if _leads_below(fd, directory)]
 

@@ -122,6 +122,8 @@ class PosixLife(PosixSettings):
     """Another node reads the directory."""
     _pulled_out: bool = attrs.field(init=False, default=False, repr=False)
     """The disk was pulled out while the brick was in use, so what was not fsynced may be lost."""
+    _has_failed: bool = attrs.field(init=False, default=False, repr=False)
+    """The disk has answered a health check with EIO since the brick was last up."""
     _replaced_on: int | None = attrs.field(init=False, default=None, repr=False)
     """The disk on which the directory was replaced or restored while the brick was in use, by its `st_dev`. What stands
     there now is a copy, and may be an older state."""
@@ -375,7 +377,7 @@ class PosixLife(PosixSettings):
         brick = self._opened
         assert brick is not None
         self.brick, self.disk, self._absent, self._may_be_made = brick, brick.disk, "", False
-        self.suspect = brick.owner.suspect
+        self.suspect, self._has_failed = brick.owner.suspect, False
         if isinstance(self.locks, Away):
             self._forget_locks()
         if not brick.owner.swept:
@@ -422,6 +424,7 @@ class PosixLife(PosixSettings):
                     self._opened.reserve.learn(self.space)
         except OSError as error:
             _say_which_brick(error, self.directory)
+            self._has_failed = self._has_failed or error.errno == errno.EIO
             if error.strerror == RESTORED:
                 await self._open_anew(text_of(error))
                 return
@@ -468,18 +471,22 @@ class PosixLife(PosixSettings):
 
     def _leave_if_gone(self) -> None:
         """Give up a failing brick if its disk is not the one at the directory any more. Otherwise the open files would
-        keep that disk from being unmounted for good. They are opened again when it is back."""
+        keep that disk from being unmounted for good. They are opened again when it is back.
+
+        A disk that has failed before it went counts as pulled out: the kernel does not tell that of every disk. One
+        that was only unmounted is given back in order."""
         brick, disk = self._opened, self._real_disk
         if brick is None:
             return
-        self._pulled_out = is_pulled_out(disk, brick.device)
+        is_pulled = is_pulled_out(disk, brick.device)
         try:
             is_there = os.path.samestat(disk.fstat(brick.root_fd), disk.stat(self.directory))
         except OSError:
             is_there = False  # the mount is dead, or nothing is at the directory
-        if self._pulled_out or not is_there:
+        if is_pulled or not is_there:
+            self._pulled_out = is_pulled or self._has_failed
             with suppress(OSError):
-                self._give_back(False)
+                self._give_back(not self._pulled_out and not self._on_worker)  # there a sync may hang
 
     # --- a person saves the files of a disk that can only be read ----------------------------------------------------
 

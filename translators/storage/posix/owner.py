@@ -49,8 +49,8 @@ class Taken(OSError):
 class Owner:
     """The hold on a brick.
 
-    `suspect`: an earlier owner did not end cleanly, and the machine has booted since. What that owner wrote without
-    fsync may be lost, at any place. The brick stays suspect until `trust`.
+    `suspect`: an earlier owner did not end cleanly, and the machine has booted since, or the disk was mounted anew.
+    What that owner wrote without fsync may be lost, at any place. The brick stays suspect until `trust`.
     """
 
     disk: Disk
@@ -102,7 +102,7 @@ class Owner:
             last = _read(disk, fd)
             ended_cleanly = last.get("clean") == "1"
             unclean = bool(last) and not ended_cleanly  # a torn record counts as an unclean end
-            suspect = last.get("suspect") == "1" or (unclean and last.get("boot") != disk.boot_id())
+            suspect = last.get("suspect") == "1" or (unclean and _has_lost_its_cache(disk, fd, last))
             owner = cls(disk, fd, suspect, ended_cleanly, swept=not unclean and last.get("swept") != "0")
         except BaseException:
             disk.close(fd)
@@ -145,15 +145,21 @@ class Owner:
             self.disk.close(fd)
 
     def _write(self, clean: bool) -> None:
-        boot = self.disk.boot_id()
         command = " ".join([*map(_program, sys.argv[:1]), *sys.argv[1:]])[:_COMMAND_MAX].replace("\n", " ")
         marks = f"clean {clean:d}\nsuspect {self.suspect:d}\nswept {self.swept:d}\n"
         where = f"host {os.uname().nodename}\ndoor {self.has_door:d}\n"
-        text = f"pid {os.getpid()}\ncommand {command}\n{where}boot {boot}\n{marks}"
+        since = f"boot {self.disk.boot_id()}\nmounting {self.disk.mounting_id(self.fd)}\n"
+        text = f"pid {os.getpid()}\ncommand {command}\n{where}{since}{marks}"
         data = text.encode(errors="surrogateescape")
         self.disk.pwrite(self.fd, data, 0)
         self.disk.ftruncate(self.fd, len(data))
         self.disk.fsync(self.fd)
+
+
+def _has_lost_its_cache(disk: Disk, fd: int, last: Mapping[str, str]) -> bool:
+    """Since the `last` record was written: what the kernel had not written to the disk by then may be gone."""
+    then, now = last.get("mounting"), disk.mounting_id(fd)
+    return last.get("boot") != disk.boot_id() or bool(then and now and then != now)
 
 
 def _program(path: str) -> str:
