@@ -28,7 +28,7 @@ from fsspec.utils import isfilelike, stringify_path
 from volgraph.graph.whole_files import WHOLE_MAX, WholeFile
 
 from .copying import LocalTree, VolumeTree
-from .copying.copy import ONTO_ITSELF, refuse_brick
+from .copying.copy import ONTO_ITSELF, refuse_brick, refuse_second_way
 from .files import IO_BYTES_MAX, File, octets
 from .fsspec_callers import first_of_list, makes_parents
 from .fsspec_calls import on_its_loop, with_blocking_twins
@@ -424,6 +424,8 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
                 callback.relative_update(len(data))
                 return
             source.seek(0)
+            here, there = os.fsdecode(lpath), self._strip_protocol(rpath)
+            await refuse_second_way(os.fstat(source.fileno()), here, VolumeTree(self._vol), there)
             async with self._copying_to(rpath, size, mode) as target:
                 while data := source.read(IO_BYTES_MAX):
                     await target.write(data)
@@ -448,7 +450,10 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
             callback.relative_update(len(data))
             return
         async with self._vol.open(self._strip_protocol(rpath)) as source:
-            size = (await source.stat()).st_size
+            st = await source.stat()
+            size = st.st_size
+            if not isfilelike(lpath):
+                await refuse_second_way(st, rpath, LocalTree(), os.fsdecode(lpath))
             callback.set_size(size)
             with nullcontext(lpath) if isfilelike(lpath) else copying_to(lpath, size) as target:
                 while data := await source.read(IO_BYTES_MAX):

@@ -39,6 +39,11 @@ PROGRESS_BYTES = 16 << 20
 
 COMPARED_BYTES = 1 << 17
 
+INO_OF_GFID_MIN = 1 << 63
+"""The inode numbers of a volume are made of random gfids, and none but the root's is lower."""
+SAME_TIME_SECONDS = 2
+"""How far the copies of a file may differ in its time."""
+
 NO_LINK = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.EMLINK, errno.EXDEV))
 """The target cannot make this hard link, so the file is copied a second time."""
 
@@ -91,6 +96,8 @@ class Copy:
     _first: dict[Identity, tuple[str, int]] = attrs.field(init=False, factory=dict)
     """For each file with several names: the path of its copy, and how many names are still to come."""
     _bricks: frozenset[Identity] = attrs.field(init=False, default=frozenset())
+    _goal: int = attrs.field(init=False, default=0)
+    """The inode number of the directory that takes the copy of a tree."""
     _reported_bytes: int = attrs.field(init=False, default=0)
     """`count.bytes` at the last call of `progress`."""
 
@@ -150,11 +157,15 @@ class Copy:
         """
         if identity_of(item.st) in self._bricks:
             raise _in_a_brick(self.source, item.here)
+        if item.st.st_ino == self._goal >= INO_OF_GFID_MIN:  # one side is a mount of the other: this would never end
+            raise self._itself(item)
         try:
             await self.target.mkdir(item.there)
         except FileExistsError:
             if not mode_bits.S_ISDIR((await self.target.stat(item.there, item.is_top)).st_mode):
                 raise
+        if item.is_top:
+            self._goal = (await self.target.stat(item.there, True)).st_ino
         self.count.directories += 1
         self._report_progress(item)
         todo.append(attrs.evolve(item, filled=True))
@@ -225,6 +236,7 @@ class Copy:
         async with self.source.reading(item.here, item.is_top) as reader:
             try:
                 if not await self._made_whole(item, reader):
+                    await refuse_second_way(item.st, self.source.named(item.here), self.target, item.there, item.is_top)
                     await self._filled(item, reader)
             except PermissionError:
                 if not await self._is_there_already(item, reader):
@@ -369,6 +381,18 @@ async def refuse_brick(tree: Tree, path: str, other: Tree) -> None:
     the one that is read."""
     if await _lies_in(tree, path, other.bricks()):
         raise _in_a_brick(tree, path)
+
+
+async def refuse_second_way(st: os.stat_result, name: str, target: Tree, path: str, follow: bool = True) -> None:
+    """EINVAL if a file with these attributes is the one at the path: one side is a mount of the other, or another spec
+    of it. The inode number tells. A backup of a disk has the same numbers, so between two volumes the size and the time
+    must be equal as well."""
+    there = await _found(target, path, follow) if st.st_ino >= INO_OF_GFID_MIN else None
+    if there is None or there.st_ino != st.st_ino:
+        return
+    is_mounted = bool(there.st_dev or st.st_dev)
+    if is_mounted or (there.st_size == st.st_size and abs(there.st_mtime - st.st_mtime) <= SAME_TIME_SECONDS):
+        raise OSError(errno.EINVAL, ONTO_ITSELF, name)
 
 
 def _in_a_brick(tree: Tree, path: str) -> OSError:
