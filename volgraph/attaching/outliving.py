@@ -98,6 +98,9 @@ class Outliving(Translator):
             if isinstance(event, ChildDown):
                 self._back.resolve(None)
             super().notify(event)
+        if isinstance(event, ParentDown) and not self._back.settled:  # no owner is looked for any more
+            self.rise(ChildDown(self, "the volume was closed while it waited for the next program to take the disks"))
+            self._back.resolve(None)
 
     @property
     def _waits_for_owner(self) -> bool:

@@ -87,3 +87,16 @@ async def test_an_answer_counts_though_the_owner_has_ended_since(monkeypatch: py
         monkeypatch.setitem(node.client.__dict__, "unlink", unlink)
         with pytest.raises(FileNotFoundError):
             await node.unlink(Call(), ROOT_LOC)
+
+
+async def test_a_call_that_waits_for_an_owner_ends_with_the_volume() -> None:
+    """Else a program that gets Ctrl-C meanwhile waits for it, half a minute long."""
+    node = attached()
+    with anyio.fail_after(10):
+        async with Graph(node) as graph:
+            node.notify(ChildUp(node.client))
+            node.notify(ChildDown(node.client))
+            coming = graph.tasks.start(node.lookup(Call(), ROOT_LOC))
+            await anyio.wait_all_tasks_blocked()
+    with pytest.raises(OSError, match="closed while it waited"):
+        coming.result()
