@@ -1,4 +1,4 @@
-"""Ctrl-C at the end of a transaction."""
+"""Ctrl-C, and other signals that ask a program to end, at the end of a transaction."""
 
 from __future__ import annotations
 
@@ -10,30 +10,36 @@ from types import FrameType
 
 from .fsspec_owners import stack_of
 
+ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
 
 @contextmanager
 def ctrl_c_put_off(within: FrameType) -> Iterator[None]:
-    """The first Ctrl-C waits for the end of the block: else half a data set would be old. A second one does not.
+    """The first Ctrl-C waits for the end of the block: else half a data set would be old. A second one does not. The
+    same holds for SIGTERM and SIGHUP, if the program has a handler for them.
 
-    That one may keep the handler from being put back. So it puts off nothing once the function `within` has ended.
+    A second signal may keep the handlers from being put back. So they put off nothing once the function `within` has
+    ended.
     """
-    usual = signal.getsignal(signal.SIGINT)
-    if threading.current_thread() is not threading.main_thread() or not callable(usual):
+    usual = {int(number): handler for number in ENDING if callable(handler := signal.getsignal(number))}
+    if threading.current_thread() is not threading.main_thread() or not usual:
         yield
         return
-    pressed: list[FrameType | None] = []
+    pressed: list[tuple[int, FrameType | None]] = []
 
     def later(number: int, frame: FrameType | None) -> None:
         if pressed or within not in stack_of(frame):
-            pressed.clear()
-            usual(number, frame)
+            pressed[:] = [each for each in pressed if each[0] != number]
+            usual[number](number, frame)
         else:
-            pressed.append(frame)
+            pressed.append((number, frame))
 
     try:
-        signal.signal(signal.SIGINT, later)
+        for number in usual:
+            signal.signal(number, later)
         yield
     finally:
-        signal.signal(signal.SIGINT, usual)
-        if pressed:
-            usual(signal.SIGINT, pressed[0])
+        for number, handler in usual.items():
+            signal.signal(number, handler)
+        for number, frame in pressed:
+            usual[number](number, frame)

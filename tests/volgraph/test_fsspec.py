@@ -803,20 +803,23 @@ def test_a_transaction_moves_and_copies_no_old_bytes(fs: VolumeFileSystem) -> No
     assert fs.cat(fs.find("/")) == {"/stage/table": b"new"}
 
 
-def test_ctrl_c_waits_for_the_last_file_of_a_transaction(fs: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP], ids=lambda number: number.name)
+def test_ctrl_c_waits_for_the_last_file_of_a_transaction(
+    fs: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
     def commit(held: Held, usual=Held.commit) -> None:
         usual(held)
         if held.path == "/a":
-            signal.raise_signal(signal.SIGINT)
+            signal.raise_signal(number)
 
     monkeypatch.setattr(Held, "commit", commit)
-    usual = signal.signal(signal.SIGINT, signal.default_int_handler)
+    usual = signal.signal(number, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt), fs.transaction:
             [fs.pipe(path, b"new") for path in ("/a", "/b")]
-        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        assert signal.getsignal(number) is signal.default_int_handler
     finally:
-        signal.signal(signal.SIGINT, usual)
+        signal.signal(number, usual)
     assert fs.find("/") == ["/a", "/b"]
 
 
