@@ -16,7 +16,7 @@ from volgraph.graph.lazy_attrs import frozen
 from volgraph.graph.translator import ELSEWHERE, IN_SPEC, MAKE_WRITABLE
 
 from .attaching import state_of
-from .next_command import FIRST, IF_REFUSED, NextCommand, commands_in
+from .next_command import FIRST, IF_REFUSED, SERVER, NextCommand, commands_in
 from .shell_words import SpecWords, quoted
 from .status import NOT_USED_YET, READ_ONLY, UNIFY, HealProgress, NodeStatus, missed
 from .status_json import Fields, node_as_json, node_from_json, unreadable
@@ -179,7 +179,12 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
         yield Finding(
             "down",
             why.replace(IN_SPEC, f"in {spec.name}"),
-            (*_once_back(nodes, spec), *_new_names(nodes, spec), *commands_in(why, names, spec)),
+            (
+                *_once_back(nodes, spec),
+                *_new_names(nodes, spec),
+                *commands_in(why, names, spec),
+                *_without_dead_servers(nodes, spec),
+            ),
         )
     if conflicts := _most_of(tree, lambda node: node.conflicts):
         look = NextCommand(spec.command("heal", "--info"), "shows the versions, and the command that keeps each")
@@ -228,9 +233,25 @@ def _at_server(client: str, served: NodeStatus, spec: SpecWords) -> Iterator[Fin
 
 
 def _why_down(nodes: Sequence[NodeStatus]) -> str:
+    down = [node for node in reversed(nodes) if node.state != "up"]
+    forgotten = f"it was forgotten: delete its name {IN_SPEC}"
     return why_down(
-        DownNode(node.name, node.reason or "down", node.way_back) for node in reversed(nodes) if node.state != "up"
+        DownNode(node.name, node.reason or "down", forgotten if _is_forgotten(node) else node.way_back) for node in down
     )
+
+
+def _is_forgotten(copy: NodeStatus) -> bool:
+    return copy.state == "down" and "forgotten" in copy.kept_out
+
+
+def _without_dead_servers(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
+    """For a mirror that has a whole copy, but no quorum."""
+    for node in nodes:
+        if node.is_mirror and node.state != "up" and any(c.state == "up" and not c.kept_out for c in node.children):
+            for child in node.children:
+                if child.state == "down" and not child.kept_out and SERVER.search(ways_back(child)):
+                    lost = f"only if the server of {child.name} is lost for good: then leave it out of {spec.name}"
+                    yield NextCommand(spec.command("heal", "--forget", child.name), lost)
 
 
 def _once_back(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:

@@ -231,6 +231,26 @@ def test_a_forgotten_copy_is_accepted_and_not_healed() -> None:
     assert typed(judged(forgotten, SpecWords("m.vol"))) == ["volgraph heal --accept b m.vol"]
 
 
+def test_a_mirror_without_a_quorum_says_last_how_to_go_on_without_a_dead_server() -> None:
+    dead = {"reason": "Connection refused", "way_back": "start the server on far"}
+    down = mirror(copy("a"), copy("b", "down", **dead), copy("c", "down", **dead), state="down", reason="below quorum")
+    forget = [f"volgraph heal --forget {name} m.vol" for name in "bc"]
+    assert typed(judged(down, SpecWords("m.vol"))) == ["volgraph serve SPEC", *forget]
+
+    none_whole = mirror(*down.children[1:], state="down", reason="below quorum")
+    assert typed(judged(none_whole, SpecWords("m.vol"))) == ["volgraph serve SPEC"]
+
+    forgotten = mirror(copy("a"), copy("b", "down", kept_out="it was forgotten", **dead), state="down", reason="few")
+    assert "volgraph serve SPEC" not in typed(judged(forgotten, SpecWords("m.vol")))
+
+
+def test_a_disk_with_a_successor_is_not_accepted_without_a_thought_of_the_spec() -> None:
+    why = "another disk has taken its place since (put that disk back or bring this one up to date: heal --accept b)"
+    (command,) = judged(mirror(copy("a"), copy("b", kept_out=why)), SpecWords("m.vol")).commands
+    assert command.purpose.startswith("only if")
+    assert "the spec is old" in command.purpose
+
+
 def test_a_heal_that_finds_no_room_promises_no_end() -> None:
     at_work = mirror(copy("a"), copy("b", free=0), progress=HealProgress(2, 3, 4.0))
 
