@@ -21,7 +21,7 @@ from volgraph.status import NodeStatus
 from volgraph.status_json import node_as_json, node_from_json
 from volgraph.translators import Afr, Memory, Posix, Unify
 from volgraph.translators.cluster.afr.healing import versions
-from volgraph.translators.cluster.file_names import file_of, is_kept_version
+from volgraph.translators.cluster.file_names import file_of, is_kept_version, version_of
 
 pytestmark = pytest.mark.anyio
 KEY = "trusted.afr.mirror.versions.volgraph-id"
@@ -247,3 +247,32 @@ def test_a_client_decides_about_versions_that_the_mirror_of_its_server_has_kept(
 
     assert health.sentence == f"healthy; {WAITS}"
     assert health.commands[0].line == "volgraph heal --versions far.vol"
+
+
+@pytest.mark.parametrize(
+    ("name", "version"),
+    [
+        ("part-0.parquet", "_part-0.parquet{}"),
+        ("_part.ORC", "__part.ORC{}"),
+        ("city=St.Louis", "_city=St.Louis{}"),
+        ("_notes", "_notes{}"),
+        ("_notes.txt", "_notes{}.txt"),
+        ("watch?v=a.mp4", "watch?v=a{}.mp4"),
+    ],
+)
+def test_the_name_of_a_version_tells_its_file(name: str, version: str) -> None:
+    tag = ".conflict-b-2026-01-01-2"
+    kept = version_of(name.encode(), tag)
+    assert (kept.decode(), is_kept_version(kept), file_of(kept)) == (version.format(tag), True, name.encode())
+
+
+async def test_another_version_of_a_part_is_not_read_as_rows_of_its_table(tmp_path: Path) -> None:
+    pandas = pytest.importorskip("pandas")
+    for value, name in enumerate("ab"):
+        (tmp_path / name / "table").mkdir(parents=True)
+        pandas.DataFrame({"v": [value]}).to_parquet(tmp_path / name / "table/part-0.parquet")
+    async with volgraph.open(over(tmp_path)) as vol:
+        await vol.heal(verify=True)
+        assert (await vol.heal(resolve="source=b")).clean
+        assert len(await vol.listdir("/table")) == 2
+    assert pandas.read_parquet(tmp_path / "a/table")["v"].tolist() == [1]

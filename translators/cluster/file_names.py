@@ -12,6 +12,9 @@ from volgraph.graph.types import NAME_BYTES_MAX
 ENDING = re.compile(rb"(?<=.)\.(?=\d*[A-Za-z])[A-Za-z\d]{1,10}\Z", re.DOTALL)
 """`.jpg`, and not the whole of `.profile`, nor the `.12` of a date."""
 KEPT = re.compile(rb"\.conflict-.+-\d{4}-\d\d-\d\d(-\d+)?(\.[A-Za-z\d]{1,10})?\Z", re.DOTALL)
+PART_OF_TABLE = re.compile(rb"\w+=.*|.+\.(?:parquet|orc|arrow|feather|avro)", re.DOTALL | re.IGNORECASE)
+"""`part-0.parquet` and `city=Oslo`. pandas, Spark and others read all that a table's folder holds as its rows, except
+for names that begin with `_`."""
 UNFINISHED = re.compile(rb"\.(.+)\.(?:[A-Za-z\d]{6}|[\da-f]{12})|(.+)\.(?:part|partial|crdownload|tmp)", re.DOTALL)
 """The names under which rsync, our fsspec, browsers and many other programs write a file before they rename it."""
 
@@ -43,6 +46,14 @@ def with_tag(name: bytes, tag: str) -> bytes:
     return cut(name[: found.start()] if found else name, NAME_BYTES_MAX - len(ending)) + ending
 
 
+def version_of(name: bytes, tag: str) -> bytes:
+    """The name for another version of a file or directory. That of a part of a table is `_part-0.parquet` and the tag,
+    so that no program takes it for more rows."""
+    if PART_OF_TABLE.fullmatch(name) and len(name) + len(tag.encode()) + 1 < NAME_BYTES_MAX - 3:
+        return b"_" + name + tag.encode()
+    return with_tag(name, tag)
+
+
 def cut(name: bytes, length: int = NAME_BYTES_MAX) -> bytes:
     """Shorten a name, but not within a character of UTF-8."""
     if len(name) <= length:
@@ -61,7 +72,9 @@ def file_of(version: bytes) -> bytes:
     """The name of the file beside which a version was kept. Of a very long name the end is missing."""
     found = KEPT.search(version)
     ending = (found and found[2]) or b""
-    return version[: version.rindex(b".conflict-")] + ending
+    name = version[: version.rindex(b".conflict-")] + ending
+    is_hidden = not ending and name.startswith(b"_") and PART_OF_TABLE.fullmatch(name[1:])
+    return name[1:] if is_hidden else name
 
 
 def may_be_shortened(name: bytes) -> bool:

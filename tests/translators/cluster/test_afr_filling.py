@@ -299,3 +299,46 @@ async def test_a_copy_that_has_its_files_is_not_filled_anew() -> None:
     assert not marked(stores[1])
     async with mirror(stores, off=[0]) as bench:
         assert await bench.read("d/f") == b"precious"
+
+
+async def test_a_file_that_was_replaced_during_the_filling_leaves_no_other_version() -> None:
+    """The new disk misses two saves, gets the file of that time, and misses the next save."""
+    stores = await full(2)
+    stores[1] = MemoryStore()
+
+    async def save(data: bytes) -> None:
+        bench.switches[1].refuse = lambda fop, _: fail(errno.EIO) if fop in ("create", "rename") else None
+        await bench.write("saving", data)
+        await bench.rename("saving", "file")
+        bench.switches[1].refuse = lambda *_: None
+
+    async with mirror(stores) as bench:
+        afr = afr_of(bench)
+        await bench.write("file", b"first")
+        await afr.accept("b1")
+        await save(b"early")
+        await save(b"second")
+        await afr.crawler.settle(ROOT_GFID, b"file")
+        await afr.heal((await bench.find("file")).gfid)
+        await save(b"the third")
+
+        assert (await afr.heal(full=True)).clean
+
+        assert (await bench.names(), await bench.read("file")) == (["d", "file"], b"the third")
+        assert bench.images_equal()
+
+
+async def test_a_name_that_is_made_between_two_listings_is_no_difference() -> None:
+    stores = await full(2)
+    async with mirror(stores) as bench, anyio.create_task_group() as group:
+        gate, told = Gate(bench.switches[1], "opendir"), []
+
+        async def ask() -> None:
+            told.append(await advice(afr_of(bench)))
+
+        group.start_soon(ask)
+        await gate.arrival()
+        await bench.write("new", b"new")
+        gate.open()
+        await anyio.wait_all_tasks_blocked()
+    assert told == [""]

@@ -316,6 +316,23 @@ def test_what_was_added_to_a_folder_that_was_replaced_is_kept_beside_and_the_res
     ]
 
 
+@pytest.mark.parametrize(
+    "replaced",
+    [
+        "unlink q/1; unlink q/2; rmdir q; mkdir q; write q/{0}",
+        "mkdir new; write new/{0}; rename q old; rename new q; unlink old/1; unlink old/2; rmdir old",
+    ],
+)
+def test_a_folder_that_each_disk_has_replaced_is_not_joined(replaced: str) -> None:
+    """As one, the two versions of a table would be read as one with all rows."""
+    tree = after(f"only 0; {replaced.format('x')}; only 1; {replaced.format('y')}").on(1)
+
+    assert sorted(path for path in tree if path.startswith("q") and tree[path]) == [
+        "q.conflict-b1-2026-01-01/y",
+        "q/x",
+    ]
+
+
 @pytest.mark.parametrize("mover", [0, 1])
 def test_the_same_new_folder_on_both_disks_has_what_was_moved_into_either(mover: int) -> None:
     tree = after(f"only {1 - mover}; mkdir s; write s/3; only {mover}; mkdir s; rename q/1 s/1").on(0)

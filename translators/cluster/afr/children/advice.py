@@ -18,6 +18,8 @@ from ..healing.number_of_copies import NumberOfCopies
 from ..reads.listing import GLUSTERFS_OWN
 from ..replica_set import ReplicaSet
 
+LOOKS_AGAIN = 2
+
 
 async def has_files(afr: ReplicaSet, child: int) -> bool:
     return bool(await _names(afr, child))
@@ -36,6 +38,14 @@ async def _unmarked_names(afr: ReplicaSet, child: int) -> set[bytes] | None:
     if Record.read(afr.copies.keys, found.xdata).marked:
         return None
     return await _names(afr, child)
+
+
+async def _go_on_differing(afr: ReplicaSet, one: str, other: str, differing: set[bytes]) -> bool:
+    """Do two copies differ in one of these names at every look? Programs may change names between two listings."""
+    children = [afr.copies.names.index(name) for name in (one, other)]
+    for _ in range(LOOKS_AGAIN):
+        differing &= await _names(afr, children[0]) ^ await _names(afr, children[1])
+    return bool(differing)
 
 
 async def were_never_filled(afr: ReplicaSet, children: Collection[int]) -> bool:
@@ -70,7 +80,7 @@ async def advice(afr: ReplicaSet) -> str:
     if empty := [name for name in names if full and not names[name]]:
         return "; ".join(f"{name} is empty and {full} is not: heal --accept {name} fills it" for name in empty)
     for name, has in names.items():
-        if full and has != names[full]:
+        if full and has != names[full] and await _go_on_differing(afr, name, full, has ^ names[full]):
             return f"{name} and {full} have different names: heal --verify gives each what it lacks"
     if full and not await NumberOfCopies(afr).is_settled():
         return "files may have other numbers of copies than are wanted now: heal copies and removes what differs"

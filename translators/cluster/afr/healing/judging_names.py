@@ -17,7 +17,7 @@ from volgraph.graph.lazy_attrs import define, frozen
 from volgraph.graph.missed import LACKED, UNKNOWN, Stood
 
 from ..changelog import Kind, Record
-from ..on_record import OnRecord, is_what_it_missed, missed_at, missed_by_copies
+from ..on_record import OnRecord, is_what_it_missed, missed_at, missed_by_copies, was_removed
 from ..reads.inspecting import ABSENT, look_for_moves, placing_copies
 from ..reads.listing import ASIDE, entries_of, list_all
 from ..verdict import Copy, conflict, standing
@@ -138,7 +138,8 @@ class Judge:
         3. One copy decides where the object stands (see `deadlocks`): no on that copy, yes for a directory on others.
         4. The copy lost its power, and may have lost that the volume removed the object: `_came_back`.
         5. No record tells what stood at this name before: `_is_stale_without_record`. The same if the copy is being
-           filled and has another object there: the record may be about a time before its disk was restored.
+           filled and has another object there: the record may be about a time before its disk was restored. But a file
+           of which its own record says that the volume has removed it is stale.
         6. The volume has changed this name, and a good copy has the object at another one: yes. The copy gets it at its
            right place. That need not be the object on record: the copy may have come back, got a new file here, and
            missed that this one was moved, too. But then a copy that has also missed a change of this name proves
@@ -164,7 +165,9 @@ class Judge:
         # The object may have been moved to this name just when the copy went. The record then has it at the old name.
         stood = self._stood.get((child, iatt.gfid), stood)
         if stood.gfid != iatt.gfid and child in self.healing.afr.copies.unfilled:
-            return await self._is_stale_without_record(name, child, iatt)
+            if await self._is_stale_without_record(name, child, iatt):
+                return True
+            return iatt.is_file and await was_removed(self.healing.afr, child, iatt)
         holders = holders_of(iatt, holding)
         others = self.sources - holders
         if stood.gfid != iatt.gfid:
@@ -371,14 +374,22 @@ class Judge:
         return Decision(first, by, beside=other | apart, merged=merged - apart)
 
     async def _has_own_past(self, name: bytes, child: int, holding: Mapping[int, Iatt], first: Iatt) -> bool:
-        """Must a copy's directory stay apart from the `first` one? Yes if the volume has removed it, or if a copy has
-        one of the two at another place. As one, they would show old and new files together."""
+        """Must a copy's directory stay apart from the `first` one? Yes if the volume has removed it, if a copy has
+        one of the two at another place, or if each has taken the place of the same older one. As one, they would show
+        two versions together."""
         healing, own = self.healing, holding[child].gfid
         if await self._has_at(child, hidden_name(name, first.gfid), first.gfid):
             return False  # a killed heal has begun to join them
         without = set(healing.members) - holders_of(holding[child], holding)
         is_elsewhere = await healing.has(child, first.gfid) or await healing.any_has(without, own)
-        return is_elsewhere or (child, own) in self._stood
+        return is_elsewhere or (child, own) in self._stood or self._are_successors(name, child, holding, first)
+
+    def _are_successors(self, name: bytes, child: int, holding: Mapping[int, Iatt], first: Iatt) -> bool:
+        """Has each of the two copies missed that the other one took the same directory away from this name?"""
+        stood = self.missed.get(name, {})
+        gone = stood.get(child, UNKNOWN)
+        others = [stood.get(other, UNKNOWN).gfid for other in holders_of(first, holding)]
+        return gone.is_directory and gone.gfid in others
 
     def _chosen(self, name: bytes, good: Mapping[int, Iatt]) -> Iatt:
         """The object that the policy chooses. SplitBrain: there is no policy, or it cannot tell."""

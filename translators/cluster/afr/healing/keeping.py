@@ -18,7 +18,7 @@ import anyio.lowlevel
 from volgraph.graph import Call, Fd, Gfid, Iatt, Loc, NewAttributes, Translator, fail
 from volgraph.graph.in_full import write_in_full
 from volgraph.graph.missed import LACKED, Missed, copy_tag
-from volgraph.translators.cluster.file_names import with_tag
+from volgraph.translators.cluster.file_names import version_of
 from volgraph.translators.cluster.kept_from_above import KEPT_FROM_ABOVE
 
 from ..changelog import Kind
@@ -135,7 +135,7 @@ async def _free_name(healing: Healing, child: int, at: Loc) -> bytes:
     day = datetime.fromtimestamp(healing.afr.seams.clock.time_ns() // 10**9, UTC).date().isoformat()
     copy = healing.name(child).replace("/", "-")[:64]
     for number in range(1, 1000):
-        name = with_tag(at.name, f".conflict-{copy}-{day}{'' if number == 1 else f'-{number}'}")
+        name = version_of(at.name, f".conflict-{copy}-{day}{'' if number == 1 else f'-{number}'}")
         if not await _is_taken(healing, Loc(parent=at.parent, name=name)):
             await remember_versions(healing.afr, at.parent, [name])
             return name
