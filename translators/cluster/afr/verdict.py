@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from volgraph.graph import Gfid, Iatt, Made, Outcome, Renamed, Written, fail, is_outcome_unknown, outcome_unknown
 from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.missed import CLOCKS_DIFFER_NS
 
 from .changelog import NOBODY, Kind, Record
 
@@ -253,6 +254,24 @@ def contents_of(iatt: Iatt) -> tuple[Kind, ...]:
     if iatt.is_dir:
         return CONTENTS_OF_DIRECTORY
     return CONTENTS_OF_FILE if iatt.is_file else CONTENTS_OF_OTHERS
+
+
+def accusers(copies: Mapping[int, Copy], child: int) -> frozenset[int]:
+    """The copies that blame this one for the bytes of a file, and hold bytes themselves."""
+    blaming = frozenset(other for other, copy in copies.items() if copy.record.pending[child][Kind.DATA])
+    return blaming - {child} - stand_ins(copies) if blaming else NOBODY
+
+
+def later_than_accusers(copies: Mapping[int, Copy]) -> frozenset[int]:
+    """The whole copies of a file that are blamed, blame none, and were written after all their `accusers`. A time was
+    set back, or a person has edited the blamed copy, or has restored one that blames it."""
+    later = NOBODY
+    for child, copy in copies.items():
+        if copy.iatt.is_file and copy.iatt.size and not copy.record.accuses and not any(copy.record.incomplete):
+            times = [copies[other].iatt.mtime_ns for other in accusers(copies, child)]
+            if times and copy.iatt.mtime_ns > max(times) + CLOCKS_DIFFER_NS:
+                later |= {child}
+    return later
 
 
 def stand_ins(copies: Mapping[int, Copy]) -> frozenset[int]:

@@ -44,6 +44,7 @@ from .keeping import keep_bytes_beside
 from .later_writes import was_written_later
 from .renamed_files import require_same_name
 from .report import NOWHERE_WHOLE
+from .restored_marks import doubt_restored_marks
 from .unbroken import require_time
 from .unreadable import is_disk
 
@@ -79,6 +80,7 @@ async def heal_data(healing: Healing, found: Callable[[Gfid], None]) -> bool:
         await examine_contents(healing)
     if not healing.marked(Kind.DATA):
         return False
+    await doubt_restored_marks(healing)
     judged = healing.directed(Kind.DATA)
     may_choose = healing.run.resolving and healing.copies
     if judged.split and healing.stand_ins and healing.away and not may_choose:

@@ -72,6 +72,7 @@ from .power_loss import after_full_heal, before_full_heal
 from .progress import Progress
 from .report import Conflict, HealItem, HealReport, NameChange, NamedPath
 from .resolving import Policy
+from .restored_marks import doubt_restored_marks
 from .small_files import BATCH_SECONDS, heal_many
 from .turns import Turns
 from .unbroken import STAYS_SECONDS, to_its_end
@@ -715,6 +716,7 @@ class Crawler:
                 async with healing.holding(Kind.DATA):
                     await healing.inspect()
                     await examine_contents(healing, quick=True)
+                    await doubt_restored_marks(healing, quick=True)
                     await healing.inspect()
         except (OSError, NotNow, SplitBrain):
             return False

@@ -14,7 +14,7 @@ from volgraph.graph.keys import CONTENT_KEY
 from volgraph.graph.lazy_attrs import frozen
 
 from ..changelog import Kind
-from ..verdict import conflict
+from ..verdict import conflict, later_than_accusers
 from .comparing import xattrs_to_share
 from .contents import CAPABILITY, PROGRAM_BITS
 from .examining import may_hide_an_edit
@@ -46,7 +46,7 @@ class Need:
 def need_of(healing: Healing) -> Need | None:
     """What a file needs whose copies were asked for `CONTENT_KEY`, too. None: it has to be healed by itself."""
     copies, sinks = healing.copies, frozenset(lacking(healing.copies))
-    if not _are_simply_behind(healing, sinks) or may_hide_an_edit(healing):
+    if not _are_simply_behind(healing, sinks) or may_hide_an_edit(healing) or later_than_accusers(copies):
         return None
     sources = frozenset(copies) - sinks
     stand_ins, *others = {copies[source].record.stand_ins for source in sources}

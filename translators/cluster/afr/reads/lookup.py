@@ -17,7 +17,7 @@ from ..changelog import COUNTERS, NONE, Counters, Kind, unpacked
 from ..copies import Inspection
 from ..own_keys import without_own
 from ..replica_set import ReplicaSet
-from ..verdict import combined_error, conflict, readable
+from ..verdict import combined_error, conflict, later_than_accusers, readable
 from .damaged_copies import refuse_older
 from .inspecting import copies_of, inspect, inspection_of, look, refuse_without_bytes, require_quorum
 from .listing import GLUSTERFS_OWN
@@ -51,7 +51,7 @@ async def lookup(
     - A heal settles the name if a person has moved the object on one copy, if too few copies have it, or if the copies
       have different objects there. If only a person can decide, it puts the conflict on record.
     - If copies that are not blamed have different sizes, a person has edited one. A heal finds out which, and puts it
-      on record.
+      on record. The same if a blamed copy is the latest: a person may have restored the one that blames it.
 
     `settled`: the last two steps are left out, because they were done already. For calls of the system itself (pid
     below zero) they are never done.
@@ -107,7 +107,8 @@ async def lookup(
     await refuse_older(afr, gfid, outcomes, same_object)
     inspection = inspection_of(afr, gfid, told.generation, told.moment, same_object)
     afr.copies.inodes[gfid].learn(inspection)
-    if loc.named and not settled and inspection.looks_edited(afr.choice.shared) and await afr.healer.examine(gfid):
+    looks_changed = inspection.looks_edited(afr.choice.shared) or later_than_accusers(same_object)
+    if loc.named and not settled and looks_changed and await afr.healer.examine(gfid):
         return await lookup(afr, call, loc, settled=True)  # the edited copy is on record now
     if afr.strict_reads and may_wait and call.pid >= 0 and may_be_undone(afr, inspection):
         certain = await _certain_answer(afr, call, outcomes, inspection, gfid)
