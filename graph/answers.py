@@ -165,6 +165,40 @@ def wind(children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs
     return answers
 
 
+def replies_at_once(children: Sequence[Translator], name: str, args: Sequence[Any]) -> list[Any] | Answers[Any]:
+    """As `wind`, for the fop of this name. If every child succeeds at once, the result is only their replies."""
+    replies: list[Any] = []
+    for child in children:
+        try:
+            answer = getattr(child, name)(*args)
+        except Exception as error:
+            answers = _begun(children, replies)
+            answers.outcomes.append(Outcome(child))
+            answers._failed(answers.outcomes[-1], error)
+            break
+        if type(answer) is not ReadyReply:
+            answers = _begun(children, replies)
+            answers.expect(child, answer)
+            break
+        replies.append(answer.value)
+    else:
+        return replies
+    answers._wind(children[len(answers.outcomes) :], name, args, {})
+    return answers
+
+
+def answers_of(children: Sequence[Translator], replies: list[Any] | Answers[Any]) -> Answers[Any]:
+    """What `replies_at_once` has returned, as `wind` returns it."""
+    return replies if isinstance(replies, Answers) else _begun(children, replies)
+
+
+def _begun(children: Sequence[Translator], replies: list[Any]) -> Answers[Any]:
+    """The first children have given these replies."""
+    answers: Answers[Any] = Answers()
+    answers.outcomes += map(Outcome, children, replies)
+    return answers
+
+
 async def fan_out(
     children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs
 ) -> list[Outcome[R]]:

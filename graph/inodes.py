@@ -25,6 +25,8 @@ class Inodes(Generic[C]):
         self._limit = limit
         self._contexts: OrderedDict[Gfid, C] = OrderedDict()
         self._pins: dict[Gfid, int] = {}
+        if type(self).known is Inodes.known:
+            self.known = self._contexts.get  # type: ignore[assignment, method-assign]  # most fops ask several times
 
     def __len__(self) -> int:
         return len(self._contexts)

@@ -306,10 +306,11 @@ def refuse_others(asked: object, gone: Gfid | None, moved: Gfid | None = None) -
     That also holds for a rename between two names of one file, which changes nothing. If the caller expects no such
     second name, this copy has missed its removal. Then both names would stay here, while the others move the file.
     """
-    if not isinstance(asked, bytes) or len(asked) not in (16, 32) or asked == NULL_GFID:
+    if asked in (gone, NULL_GFID) or not isinstance(asked, bytes) or len(asked) not in (16, 32):
         return
     expected, expected_moved = asked[:16], asked[16:]
-    if gone not in (None, expected) or expected_moved not in (b"", NULL_GFID, moved):
+    is_other = gone is not None and (gone != expected or gone == NULL_GFID)  # a person's new file has no gfid yet
+    if is_other or expected_moved not in (b"", NULL_GFID, moved):
         raise fail(errno.ESTALE, "another object stands there on this copy")
 
 

@@ -115,11 +115,11 @@ class Paths:
 
     def at_once(self, path: StrPath, follow: bool = False) -> Place | None:
         """The usual case, in few steps: a path of nothing but names, of which local bricks can tell at once what stands
-        there. None in any other case: then `find` or `place` tells."""
+        there. None in any other case: then `find` or `place` tells. The caller must not owe a yield."""
         caller, text = self.caller, os.fspath(path)
         if caller.waits_for_others or not isinstance(text, str) or text[-1:] in "/" or text[0] == ".":
             return None
-        if "//" in text or "/." in text or "\0" in text or caller.owes_a_yield():
+        if "//" in text or "/." in text or "\0" in text:
             return None
         place = self._glance(text.removeprefix("/").encode(ENCODING, ERRORS))
         return None if follow and place is not None and place.iatt is not None and place.iatt.is_symlink else place
@@ -169,8 +169,8 @@ class Paths:
         parent = self._directories.get(above)
         if parent is None:
             return None
-        loc = Loc(self._directories.get(path, NULL_GFID), parent, name)
-        iatt = self.caller.graph.top.glance(self.caller.call, loc, path)
+        caller, loc = self.caller, Loc(self._directories.get(path, NULL_GFID), parent, name)
+        iatt = caller.graph.top.glance(caller.call, loc, path)
         return None if iatt is None else Place(parent, name, None if iatt is NO_OBJECT else iatt)
 
     async def _walk(self, raw: bytes, follow: bool, file: bool) -> Place:

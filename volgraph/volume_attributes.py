@@ -33,11 +33,15 @@ class VolumeAttributes:
 
     @retry_stale
     async def _find(self, path: StrPath, follow: bool) -> Iatt:
+        if self._caller.owes_a_yield():
+            await self._caller.yield_now()
         return (self._paths.at_once(path, follow) or await self._paths.find(path, follow=follow)).found
 
     @retry_stale
     async def stat(self, path: StrPath, follow_symlinks: bool = True) -> os.stat_result:
         """ENOENT ENOTDIR ELOOP. The inode number is made from the gfid; `st_dev` is 0."""
+        if self._caller.owes_a_yield():
+            await self._caller.yield_now()
         place = self._paths.at_once(path, follow_symlinks) or await self._paths.find(path, follow=follow_symlinks)
         return stat_result(place.found)
 

@@ -89,6 +89,8 @@ class VolumeFiles(OfOneProcess, VolumeNames):
     async def _open(self, path: StrPath, mode: Mode, permissions: int, follow: bool = True) -> File:
         """ELOOP: a symlink, with `follow` False."""
         follow = follow and not mode.exclusive
+        if self._caller.owes_a_yield():
+            await self._caller.yield_now()
         place = self._paths.at_once(path, follow)
         if place is None:
             if mode.exclusive and await self._paths.nameless(path):
@@ -128,12 +130,14 @@ class VolumeFiles(OfOneProcess, VolumeNames):
         caller = self._caller
         if len(file.contents) > WHOLE_MAX or not caller.top.whole_files:
             return False
+        if caller.owes_a_yield():
+            await caller.yield_now()
         place = self._paths.at_once(path, follow) or await self._paths.place(path, follow=follow, file=True)
         if place.iatt is not None:
             return False
         try:
             call = caller.asking({"gfid-req": caller.graph.seams.new_gfid(), **file.xdata, **xattrs})
-            await caller.wind(caller.top.mknod, call, place.loc, mode_bits.S_IFREG | mode, 0, 0)
+            await caller.top.mknod(call, place.loc, mode_bits.S_IFREG | mode, 0, 0)
         except OSError as error:
             if error.errno not in (errno.EEXIST, errno.EOPNOTSUPP):
                 raise
@@ -143,10 +147,13 @@ class VolumeFiles(OfOneProcess, VolumeNames):
     @retry_stale
     async def _read(self, path: StrPath) -> bytes:
         """A whole file. A small one need not be opened: one copy is asked for its bytes."""
-        caller, place = self._caller, self._paths.at_once(path, True) or await self._paths.place(path, follow=True)
+        caller = self._caller
+        if caller.owes_a_yield():
+            await caller.yield_now()
+        place = self._paths.at_once(path, True) or await self._paths.place(path, follow=True)
         small = place.iatt if place.iatt and place.iatt.is_file and place.iatt.size <= WHOLE_MAX else None
         if small is not None and caller.top.whole_files and not wants_directory(as_bytes(path)):
-            reply = await caller.wind(caller.top.readv, caller.call, Fd(small.gfid), small.size + 1, 0)
+            reply = await caller.top.readv(caller.call, Fd(small.gfid), small.size + 1, 0)
             if len(reply.data) == small.size:  # else it has changed meanwhile
                 return bytes(reply.data)
         async with await self._open_there(path, place, READ) as file:

@@ -185,12 +185,14 @@ class VolumeNames(VolumeAttributes):
     async def rename(self, old: StrPath, new: StrPath) -> None:
         """Move a name. An object at the new name is replaced. ENOENT EISDIR ENOTDIR ENOTEMPTY EINVAL (into itself);
         EBUSY: a path has no name to move, because it is the root, or ends in dots."""
-        paths = self._paths
+        caller, paths = self._caller, self._paths
+        if caller.owes_a_yield():
+            await caller.yield_now()
         if (source := paths.at_once(old)) is None or (target := paths.at_once(new)) is None:
             source, target = await paths.to_move(old, new)
         if target.iatt is not None and target.iatt.gfid == source.found.gfid:
             return  # Two names of one file, or one name twice. A brick of GlusterFS would lose what leads to its gfid.
-        await self._caller.wind(self._caller.top.rename, self._caller.call, source.loc, target.loc)
+        await caller.graph.top.rename(caller.call, source.loc, target.loc)
 
     async def replace(self, old: StrPath, new: StrPath) -> None:
         """As `rename`, which replaces, too: `os` has both names."""
@@ -203,6 +205,9 @@ class VolumeNames(VolumeAttributes):
     @retry_stale
     async def unlink(self, path: StrPath) -> None:
         """Remove the name of a file, or of anything else but a directory. ENOENT EISDIR."""
+        caller = self._caller
+        if caller.owes_a_yield():
+            await caller.yield_now()
         place = self._paths.at_once(path)
         if place is None:
             if await self._paths.nameless(path):
@@ -210,7 +215,7 @@ class VolumeNames(VolumeAttributes):
             place = await self._paths.to_remove(path)
         if place.found.is_dir:
             raise fail(errno.EISDIR)
-        await self._caller.wind(self._caller.top.unlink, self._caller.call, place.loc)
+        await caller.graph.top.unlink(caller.call, place.loc)
 
     @retry_stale
     async def rmdir(self, path: StrPath) -> None:

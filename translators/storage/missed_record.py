@@ -233,6 +233,11 @@ class MissedRecord(ABC):
         if len(self._gone) > GONE_MAX:
             del self._gone[next(iter(self._gone))]
 
+    @property
+    def may_have_old_names(self) -> bool:
+        """False if no copy has a file at a name which the volume has changed."""
+        return self._named is None or bool(self._named)
+
     def _under_old_name(self, gfid: Gfid) -> Collection[str]:
         """The copies that have this file at a name which the volume has changed."""
         if self._named is None:  # the first removal since the brick was opened

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 from tests.translators.cluster.bench import Bench, healed, mirror
-from volgraph.graph import fail
+from volgraph.graph import Loc, fail
 
 pytestmark = pytest.mark.anyio
 
@@ -96,3 +96,39 @@ async def test_a_file_moves_between_folders_of_which_each_copy_has_only_one_whol
         await healed(bench)
         assert (await bench.names("one"), await bench.names("two")) == (["kept", "moved"], [])
         assert (await bench.read("one/kept"), await bench.read("one/moved")) == (b"kept", b"moved")
+
+
+async def moved_by_a_link(bench: Bench, old: str, new: str) -> None:
+    await bench.top.link(bench.call, Loc((await bench.find(old)).gfid), await bench.loc(new))
+    await bench.unlink(old)
+
+
+@SHARING
+@pytest.mark.parametrize("new", ["moved", "sorted/photo"])
+async def test_a_file_that_is_moved_by_a_link_stays_on_a_copy_that_has_no_room_for_the_new_name(sharing, new):
+    async with mirror(eager_entry_lock=sharing) as bench:
+        await bench.write("photo", b"whole")
+        with full(bench, 1, "link", *MAKING):
+            await bench.mkdir("sorted")
+            moment = bench.moment()
+
+            await moved_by_a_link(bench, "photo", new)
+
+            assert "photo" not in await bench.names()
+            assert await bench.read(new) == b"whole"
+        await healed(bench)
+        assert {"writev", "mknod"}.isdisjoint(bench.asked_since(moment)[1])
+        assert ("photo" in await bench.names(), await bench.read(new)) == (False, b"whole")
+
+
+@SHARING
+async def test_the_removal_of_both_names_makes_room_there(sharing):
+    async with mirror(eager_entry_lock=sharing) as bench:
+        await bench.write("photo", b"whole")
+        with full(bench, 1, "link"):
+            await moved_by_a_link(bench, "photo", "moved")
+            await bench.unlink("moved")
+
+            await healed(bench)
+
+        assert await bench.names() == []

@@ -19,6 +19,7 @@ from tests.translators.cluster.bench import Bench, Gate, Switch, afr_of, awaitin
 from volgraph.graph import ROOT_GFID, Graph, Loc, NewAttributes, ParentDown, fail, tasks
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.changes import change as change_module
+from volgraph.translators.cluster.afr.changes import names as names_module
 from volgraph.translators.cluster.afr.changes import open_transactions
 from volgraph.translators.cluster.afr.changes.transaction import Transaction
 from volgraph.translators.storage.memory import Memory
@@ -231,6 +232,7 @@ async def test_a_bug_of_our_own_leaves_no_lock_and_keeps_the_mark(
 
         with monkeypatch.context() as patch, anyio.fail_after(5):
             patch.setattr(change_module, "unanimous", mock.Mock(side_effect=ZeroDivisionError("the bug")))
+            patch.setattr(names_module, "plain_reply", mock.Mock(side_effect=ZeroDivisionError("the bug")))
             if not late:
                 gate.open()
             async with anyio.create_task_group() as group:

@@ -19,6 +19,8 @@ changes: how a change reaches all copies
     transaction          lock, pre-op, changes, post-op, unlock
     one_message          lock and pre-op leave together, and so do post-op and unlock
     change               one change in it: wind the fop, and judge the answers
+    plain_reply          the same for names, where nothing is to be judged
+    last_names           a copy that has missed a new name of a file keeps the old one
     returned_copies      changes of files on copies that are back and not healed yet
     phases               runs the steps, and finishes them if the caller is cancelled
     open_transaction, open_transactions    transactions that stay open for the changes to come
@@ -93,6 +95,7 @@ healing: how copies become equal again
     notes                what each copy has noted of an object beside its bytes
     unbroken             no long file is left half healed by a program that ends soon
     edits, counted_edits    follow what a person has edited on one disk, unless there are too many such files
+    restored_marks       marks that a file has brought along from a backup
     later_writes         what a person has written on a disk after a change of unknown outcome
     resolving            decides between versions, as a person says
     keeping, whereabouts    keep a person's version under another name

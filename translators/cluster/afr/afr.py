@@ -50,6 +50,7 @@ from volgraph.graph.missed import MISSED_KEY, expecting
 from volgraph.graph.ways import Way
 
 from .assembly import Assembly
+from .changelog import NOBODY
 from .changes.attributes import change_attributes, dated
 from .changes.contents import WHOLE, Span
 from .healing.power_loss import trusted_from_above
@@ -108,8 +109,12 @@ class Afr(Assembly):
         return await self.files.opening(fd, flags, self._create(call, loc, flags, mode, umask, fd))
 
     async def _create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> tuple[Made, Missing]:
-        how, call = (flags & ~NOT_FOR_CHILDREN, mode, umask, fd), self._placing(call, loc.name)
-        done = await self.name_changes.change((loc,), None, None, Translator.create, call, loc, *how)
+        args, call = (loc, flags & ~NOT_FOR_CHILDREN, mode, umask, fd), self._placing(call, loc.name)
+        attempted = self.name_changes.attempt((loc,), None, Translator.create, call, args)
+        if isinstance(attempted, Made):
+            fd.gfid = attempted.iatt.gfid
+            return attempted, NOBODY
+        done = await attempted
         for child in done.blame:  # it may have opened another file
             self.children[child].release(fd)
         made = self.name_changes.learn(done)
@@ -154,9 +159,10 @@ class Afr(Assembly):
         return await self.name_changes.link(call, there, new)
 
     async def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Removed:
-        await self._spare_versions(loc.gfid if _told(call, loc) else await self._there(call, loc))
-        seen = expecting(loc.gfid)
-        return (await self.name_changes.change((loc,), None, seen, Translator.unlink, call, loc, xflags)).reply
+        gfid = loc.gfid if _told(call, loc) else await self._there(call, loc)
+        if not self.copies.all_good(gfid):
+            await self._spare_versions(gfid)
+        return await self.name_changes.unlink(call, loc, gfid, xflags)
 
     async def rmdir(self, call: Call, loc: Loc, xflags: int = 0) -> Removed:
         inside = await object_at(self, call, loc)

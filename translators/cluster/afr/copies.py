@@ -45,6 +45,8 @@ class InodeState:
     """The copies that have only a part of the file."""
     missed_removal: frozenset[int] = NOBODY
     """The copies that have missed that this client removed or replaced a name of the object."""
+    missed_link: frozenset[int] = NOBODY
+    """The copies that have missed that this client gave the object another name."""
     split: bool = False
     """Of a directory: each copy has missed names that another one has."""
     changed_at: int = 0
@@ -232,7 +234,7 @@ class Copies:
     def known_readable(self, gfid: Gfid) -> frozenset[int]:
         """The copies that are known to be good. Empty if the children must be asked first."""
         state = self.inodes.known(gfid)
-        return state.readable if state is not None and state.generation == self.generation else frozenset()
+        return state.readable if state is not None and state.generation == self.generation else NOBODY
 
     def last_readable(self, gfid: Gfid) -> frozenset[int]:
         """The copies that were good when the object was last inspected, even if it was being changed or had marks then.

@@ -58,7 +58,7 @@ class FillingCopies(Protocol):
     async def end_if_filled(self, under_way: Any, report: HealReport, compared: bool) -> None: ...
 
 
-@attrs.define(eq=False, repr=False)
+@attrs.define(eq=False, repr=False, slots=False)  # see `AfrSettings`
 class ReplicaSet(AfrSettings):
     """See `Afr`. The parts are made in `assembly`."""
 
@@ -105,6 +105,11 @@ class ReplicaSet(AfrSettings):
     def servers(self) -> Sequence[Translator]:
         """The nodes below that reach a server, or that stand for one in a simulation."""
         return [node for node in children_first(self) if node.remote or isinstance(node, Chaining)]
+
+    @cached_property
+    def children_refuse_others(self) -> bool:
+        """Is each child a brick that refuses to replace another object than the caller expects?"""
+        return all(child.refuses_others for child in self.children)
 
     @property
     def has_only_our_bricks(self) -> bool:

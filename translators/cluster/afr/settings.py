@@ -21,7 +21,7 @@ from .wanted_copies import WantedCopies
 SERVER_EACH = "give each copy a server of its own, or another volume of this one"
 
 
-@attrs.define(eq=False, repr=False)
+@attrs.define(eq=False, repr=False, slots=False)  # with slots, a `cached_property` slows down every attribute
 class AfrSettings(Translator):
     """See `Afr`."""
 

@@ -28,6 +28,7 @@ class Memory(MemoryNode):
     """
 
     waits_in_any_task = True
+    refuses_others = True
 
     @property
     def whole_files(self) -> bool:

@@ -416,8 +416,8 @@ class Brick:
 
     def _clean_up(self, gfid: Gfid, found: Found) -> None:
         self.index.drop(INDEXES, gfid)
-        self.missed.removed(gfid, found.iatt)
-        if found.is_dir:
+        self.missed.removed(gfid, found.iatt if self.missed.may_have_old_names else None)
+        if mode_bits.S_ISDIR(found.st.st_mode):
             self.directories.drop(gfid)
             self.handles.remove(gfid)
             self.metadata.forget(gfid)

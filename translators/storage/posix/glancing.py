@@ -14,7 +14,7 @@ No extended attribute is read, and nothing is repaired. Whatever does not fit is
 
 from __future__ import annotations
 
-import stat as mode_bits
+from functools import lru_cache
 
 import attrs
 
@@ -42,51 +42,49 @@ class Glancing:
 
     def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
         """On a worker thread system calls may hang, so none is made here."""
+        brick = self.node.brick
         try:
-            if self.node.brick is not self._brick and not self._knows(self.node.brick):
+            if brick is not self._brick and not self._knows(brick):
                 return None
-            found = self._found(self.node.brick, call, loc, path)
+            if call.uid and not access_checks.exempt(brick, call):
+                return None  # a lookup checks the caller's rights at each directory on the way
+            if not path:
+                return self.times.shown(Iatt(ROOT_GFID, brick.disk.fstat(brick.root_fd)))
+            above = path[: -len(loc.name) - 1]
+            if above:
+                # The kernel names no symlink here, and no place where the directory was once.
+                place = brick.disk.readlink(_link_to(brick.directory(loc.parent)))
+                if place != self._root + above:
+                    if not place.startswith(self._root):
+                        brick.when_astray()
+                    return None
+            elif loc.name == RESERVED_IN_ROOT or loc.parent != ROOT_GFID:
+                return None
+            try:
+                st = brick.disk.stat(path, dir_fd=brick.root_fd, follow_symlinks=False)
+            except FileNotFoundError:
+                return NO_OBJECT
+            if st.st_dev != brick.device:
+                return None
+            gfid = brick.remembered(st)
+            if gfid is not None:
+                return self.times.shown(Iatt(gfid, st, 1))
+            # An open directory keeps its inode number. So an equal number proves that it is this one.
+            if loc.gfid == NULL_GFID or brick.disk.fstat(brick.directory(loc.gfid)).st_ino != st.st_ino:
+                return None
+            return self.times.shown(Iatt(loc.gfid, st))
         except OSError:
             return None
-        return found if found is None or found is NO_OBJECT else self.times.shown(found)
 
     def _knows(self, brick: Brick) -> bool:
         """The brick was opened anew, perhaps on another disk. False: a lookup has to find its times first."""
         if self.node.works_apart or not self.times.known_of(brick):
             return False
-        self._brick, self._root = brick, _place_of(brick, brick.root_fd).rstrip(b"/") + b"/"
+        self._brick, self._root = brick, brick.disk.readlink(_link_to(brick.root_fd)).rstrip(b"/") + b"/"
         return True
 
-    def _found(self, brick: Brick, call: Call, loc: Loc, path: bytes) -> Iatt | None:
-        if call.uid and not access_checks.exempt(brick, call):
-            return None  # a lookup checks the caller's rights at each directory on the way
-        if not path:
-            return Iatt(ROOT_GFID, brick.disk.fstat(brick.root_fd))
-        above = path[: -len(loc.name) - 1]
-        if above:
-            # The kernel names no symlink here, and no place where the directory was once.
-            place = _place_of(brick, brick.directory(loc.parent))
-            if place != self._root + above:
-                if not place.startswith(self._root):
-                    brick.when_astray()
-                return None
-        elif loc.name == RESERVED_IN_ROOT or loc.parent != ROOT_GFID:
-            return None
-        try:
-            st = brick.disk.stat(path, dir_fd=brick.root_fd, follow_symlinks=False)
-        except FileNotFoundError:
-            return NO_OBJECT
-        if st.st_dev != brick.device:
-            return None
-        if not mode_bits.S_ISDIR(st.st_mode):
-            gfid = brick.remembered(st)
-            return None if gfid is None else Iatt(gfid, st, 1)
-        # An open directory keeps its inode number. So an equal number proves that it is this one.
-        if loc.gfid == NULL_GFID or brick.disk.fstat(brick.directory(loc.gfid)).st_ino != st.st_ino:
-            return None
-        return Iatt(loc.gfid, st)
 
-
-def _place_of(brick: Brick, fd: int) -> bytes:
-    """Where an open directory is now."""
-    return brick.disk.readlink(b"/proc/self/fd/%d" % fd)
+@lru_cache(maxsize=1024)
+def _link_to(fd: int) -> bytes:
+    """The symlink by which the kernel tells where an open directory is now."""
+    return b"/proc/self/fd/%d" % fd

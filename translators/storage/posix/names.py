@@ -239,14 +239,14 @@ class NameFops:
     def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> ReadyReply[Removed]:
         if loc.parent in INDEX_OF_GFID:
             return ReadyReply(self._unlist(call, loc))
-        found, parent_fd = self._to_remove(call, loc)
-        if found.is_dir:
+        found = self._to_remove(call, loc)
+        if mode_bits.S_ISDIR(found.st.st_mode):
             raise fail(errno.EISDIR, os.fsdecode(loc.name))
         self.node.brick.reserve.freed()
         xdata = self._stood(call, found) if call.xdata else None
         if call.xdata and "get-link-count" in call.xdata:
             xdata = {"get-link-count": found.names_left, **(xdata or {})}
-        disk = self.node.disk
+        disk, parent_fd = self.node.disk, found.dir_fd
         pre = Iatt(loc.parent, disk.fstat(parent_fd)) if call.attributes else None
         try:
             disk.unlink(loc.name, dir_fd=parent_fd)
@@ -257,15 +257,15 @@ class NameFops:
         self._name_gone(found, loc)
         return ReadyReply(Removed(pre, Iatt(loc.parent, disk.fstat(parent_fd)) if pre else None, xdata))
 
-    def _to_remove(self, call: Call, loc: Loc) -> tuple[Found, int]:
-        """The object that the caller wants to remove, and its open parent directory. ENOENT EACCES EPERM."""
+    def _to_remove(self, call: Call, loc: Loc) -> Found:
+        """The object that the caller wants to remove, at its name. ENOENT EACCES EPERM."""
         parent_fd = self._parent(loc)
         if call.uid:
             access_checks.check_search(self.node.brick, call, parent_fd)
         found = self.node.brick.find_and_repair(loc.parent, parent_fd, loc.name)
         if call.uid:
             access_checks.check_remove(self.node.brick, call, parent_fd, found)
-        return found, parent_fd
+        return found
 
     def _stood(self, call: Call, gone: Found | None, moved: Found | None = None) -> Xdata | None:
         """For callers that ask: what is about to be removed or replaced (`gone`), and what is moved. ESTALE the caller
@@ -303,7 +303,8 @@ class NameFops:
     def rmdir(self, call: Call, loc: Loc, xflags: int = 0) -> ReadyReply[Removed]:
         """`xflags` 1: with everything in it."""
         brick = self.node.brick
-        found, parent_fd = self._to_remove(call, loc)
+        found = self._to_remove(call, loc)
+        parent_fd = found.dir_fd
         if not found.is_dir:
             raise fail(errno.ENOTDIR, os.fsdecode(loc.name))
         xdata = self._stood(call, found) if call.xdata else None
@@ -376,8 +377,9 @@ class NameFops:
                     brick.handles.commit(source.gfid, staged)
             finally:
                 if source.gfid != NULL_GFID:
-                    for parent in {old.parent, new.parent}:
-                        brick.unsynced_handles.named(parent, source.gfid)
+                    brick.unsynced_handles.named(new.parent, source.gfid)
+                    if old.parent != new.parent:
+                        brick.unsynced_handles.named(old.parent, source.gfid)
                     at = where(brick.fd, handle_name(source.gfid))
                     brick.metadata.after_rename(source, at, (old.parent, old.name), place)
         if failed is not None:

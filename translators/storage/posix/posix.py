@@ -154,6 +154,7 @@ class Posix(PosixLife):
         return WorkerFops(self, self.objects, self.locking).sending(fops) if on_worker else fops
 
     waits_in_any_task = True
+    refuses_others = True
 
     @property
     def whole_files(self) -> bool:

@@ -121,6 +121,10 @@ class Change(Generic[R]):
         answers = self._answers = wind(nodes, self.fop, transaction.owned(self.call, self.asks), *self.args)
         return answers.flawless and self._done_everywhere(answers.outcomes)
 
+    def was_wound(self, generation: int, answers: Answers[R]) -> None:
+        """In place of `done_at_once`: the caller has wound the fop to every child, in this `generation`."""
+        self.generation, self._answers = generation, answers
+
     def judged(self) -> Phases[None]:
         """Wait for the answers, and judge them."""
         answers, transaction = self._answers, self.transaction

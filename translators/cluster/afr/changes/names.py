@@ -25,13 +25,14 @@ from volgraph.graph import (
     Loc,
     Made,
     Outcome,
+    Removed,
     Renamed,
     ReplyFuture,
     Translator,
-    Xdata,
     is_outcome_unknown,
     outcome_unknown,
 )
+from volgraph.graph.answers import answers_of, replies_at_once
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.missed import (
     MOVED,
@@ -56,10 +57,12 @@ from ..reads.reading import read
 from ..reads.sure_look import disagree
 from ..replica_set import ReplicaSet
 from .change import Change, carried_out_alone
+from .last_names import would_lose_it
 from .one_message import may_lock_and_mark
 from .open_transaction import Claim, OpenTransaction
 from .open_transactions import OpenTransactions
 from .phases import Outcomes, Phase, Phases
+from .plain_reply import plain_reply, without_stood
 from .transaction import Transaction
 
 R = TypeVar("R")
@@ -142,13 +145,7 @@ class NameChange(Change[R]):
 
     @property
     def reply(self) -> R:
-        """The reply for the caller, without the answer to a question that only this afr has asked."""
-        reply = super().reply
-        xdata: Xdata | None = reply.xdata  # type: ignore[attr-defined]
-        if xdata and STOOD_KEY in xdata and self.call.asked(STOOD_KEY) is None:
-            others = {key: xdata[key] for key in xdata if key != STOOD_KEY} if len(xdata) > 1 else None
-            reply.xdata = others  # type: ignore[attr-defined]
-        return reply
+        return without_stood(self.call, super().reply)
 
     def note_missed(self) -> None:
         """The copies that missed the change still have at each name what stood there before:
@@ -282,11 +279,25 @@ class NameChanges:
 
     async def make(self, loc: Loc, fop: Callable[..., Awaitable[Made]], call: Call, *args: Any) -> Made:
         """Make a new object at `loc`."""
-        return self.learn(await self.change((loc,), None, None, fop, call, *args))
+        done = self.attempt((loc,), None, fop, call, args)
+        return done if isinstance(done, Made) else self.learn(await done)
 
     async def link(self, call: Call, old: Loc, new: Loc) -> Made:
         done = await self.change((new,), None, None, Translator.link, call, old, new)
+        if done.blame:
+            self._afr.copies.inodes[old.gfid].missed_link |= done.blame
         return await self.about_older_object(call, done)
+
+    async def unlink(self, call: Call, loc: Loc, gfid: Gfid, xflags: int) -> Removed:
+        """`gfid`: the object at the name, as far as that is known."""
+        afr = self._afr
+        seen, state = expecting(loc.gfid), afr.copies.inodes.known(gfid)
+        if state is not None and state.missed_link and (losing := await would_lose_it(afr, call, loc.parent, gfid)):
+            how = call, Translator.unlink, (loc, xflags), False, {STOOD_KEY: seen}, (loc,)
+            spared: Change[Removed] = await self._change_alone(call, (loc,), None, how, losing)
+            return spared.reply
+        done = self.attempt((loc,), seen, Translator.unlink, call, (loc, xflags))
+        return done if isinstance(done, Removed) else (await done).reply
 
     async def about_older_object(self, call: Call, done: Change[M]) -> M:
         """The reply about an object that was there before the change. A copy that is good for the directory may have
@@ -301,6 +312,43 @@ class NameChanges:
         except OSError:
             return done.reply  # the change is made, and no copy can tell more
         return attrs.evolve(done.reply, iatt=found.iatt)
+
+    def attempt(
+        self,
+        touched: Sequence[Loc],
+        seen: bytes | None,
+        fop: Callable[..., Awaitable[R]],
+        call: Call,
+        args: Sequence[Any],
+    ) -> R | Awaitable[Change[R]]:
+        """As `change`, if no directory is removed. Where nothing is unusual, the change is made at once, and the result
+        is its reply. Otherwise the caller must await the result right away."""
+        afr, directory = self._afr, touched[0].parent
+        shared = self._transactions.joined_plainly(directory) if touched[-1].parent == directory else None
+        if shared is None:
+            return self.change(touched, None, seen, fop, call, *args)
+        asks, generation = None if seen is None else {STOOD_KEY: seen}, afr.copies.generation
+        replies = replies_at_once(afr.children, fop.__name__, (shared.owned(call, asks), *args))
+        try:
+            reply: R | None = plain_reply(shared, call, generation, replies) if type(replies) is list else None
+        except Exception:  # a bug: the marks stay, and a healer compares the copies
+            shared.leave_unknown()
+            self._transactions.count_out(shared)
+            raise
+        if reply is not None:
+            self._transactions.count_out(shared)
+            return reply
+        change: Change[R] = NameChange(shared, call, fop, args, fop in MAKERS, asks, touched)
+        change.was_wound(generation, answers_of(afr.children, replies))
+        names = SomeNames((touched[0].name, touched[-1].name))
+        shared.enter_at_once(names)
+        return self._finished(shared, names, change)
+
+    async def _finished(self, shared: OpenTransaction, names: SomeNames, change: Change[R]) -> Change[R]:
+        await self._transactions.finish(shared, names, change)
+        if change.error is not None:
+            raise change.error
+        return change
 
     async def change(
         self,
@@ -380,9 +428,15 @@ class NameChanges:
                 await self._afr.healer.settle(loc.parent, b"" if is_dir else loc.name, frees=True)
 
     async def _change_alone(
-        self, call: Call, touched: Sequence[Loc], emptied: Loc | None, how: Sequence[Any]
+        self,
+        call: Call,
+        touched: Sequence[Loc],
+        emptied: Loc | None,
+        how: Sequence[Any],
+        without: frozenset[int] = NOBODY,
     ) -> Change[Any]:
-        """The same in a transaction of its own. `how`: the arguments of the `NameChange`, after the transaction."""
+        """The same in a transaction of its own. `how`: the arguments of the `NameChange`, after the transaction.
+        `without`: the copies that are to miss the change."""
         locks = [*map(EntryLock.on, touched), *([] if emptied is None else [EntryLock(emptied, None)])]
         directories = _marked(touched)
         locked = sorted({lock.target.gfid for lock in locks})
@@ -394,31 +448,43 @@ class NameChanges:
             if emptied is not None:
                 await readable_for(self._afr, call, Loc(emptied.gfid))
             transaction = Transaction(self._afr, Kind.ENTRY, locks, [*map(Loc, directories)])
+            transaction.live -= without
             return await carried_out_alone(NameChange(transaction, *how))
 
     async def move(
         self, call: Call, old: Loc, new: Loc, spare: Callable[[Gfid], Awaitable[None]] | None = None
     ) -> Renamed:
         """Rename an object. A good copy tells what it replaces. If that is a folder, no client may put a name into it
-        until it is gone. `spare` is called with the gfid of what is replaced, unless the caller has seen all of it."""
-        place = Loc(parent=new.parent, name=new.name)
+        until it is gone. `spare` is called with the gfid of what is replaced, unless the caller has seen all of it.
+
+        If the caller has seen nothing at the new name, local bricks are not asked first: they refuse the move if
+        something stands there.
+        """
+        afr, place = self._afr, Loc(NULL_GFID, new.parent, new.name)
         # A strict read of a directory waits for its lock, which this move would hold: it would wait for itself.
-        at_once = not self._afr.strict_reads and not self._sharing_is_on
-        if at_once and may_lock_and_mark(self._afr, (old.parent, new.parent)):
+        at_once = afr.servers and not afr.strict_reads and not self._sharing_is_on
+        if at_once and may_lock_and_mark(afr, (old.parent, new.parent)):
             try:
                 looking = self.replaced(call, place, may_wait=False)
                 return await self._move_while_looking(call, old, new, looking, spare is not None)
             except LookFirst:
                 pass
-        replaced = await self.replaced(call, place)
+        is_taken_for_free = (
+            new.gfid == NULL_GFID and afr.children_refuse_others and self._transactions.is_plain(new.parent)
+        )
+        replaced = None if is_taken_for_free else await self.replaced(call, place)
         while True:
             if spare is not None and replaced is not None and _may_be_unseen(self._afr, replaced, new.gfid):
                 await spare(replaced.gfid)
             folder = Loc(replaced.gfid) if replaced is not None and replaced.is_dir else None
             gone = NULL_GFID if replaced is None else replaced.gfid
-            how = (old, new), folder, expecting(gone, old.gfid)
+            touched, seen = (old, new), expecting(gone, old.gfid)
             try:
-                return await self.about_older_object(call, await self.change(*how, Translator.rename, call, old, new))
+                if folder is None:
+                    done = self.attempt(touched, seen, Translator.rename, call, touched)
+                else:
+                    done = self.change(touched, folder, seen, Translator.rename, call, old, new)
+                return done if isinstance(done, Renamed) else await self.about_older_object(call, await done)
             except OSError as error:
                 if not _is_stale(error):
                     raise

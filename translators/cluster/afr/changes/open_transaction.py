@@ -51,6 +51,12 @@ class OpenTransaction(Transaction):
     def gfid(self) -> Gfid:
         return self.gfids[0]
 
+    def is_plain(self) -> bool:
+        """True if the transaction is open and not in use, and every copy takes part, is good and needs no server."""
+        if self.closing or self.users or not self.opened_at or self.afr.servers:
+            return False
+        return len(self.live) == len(self.good_in_all) == len(self.afr.copies.keys.pending)
+
     def enter_at_once(self, claim: Claim) -> bool:
         """Begin a turn. False if an earlier change touches the same: then nothing has happened."""
         if (self._busy or self._waiting) and self._in_the_way(claim):

@@ -75,6 +75,16 @@ class OpenTransactions:
         transaction.used = True
         return transaction
 
+    def joined_plainly(self, gfid: Gfid) -> OpenTransaction | None:
+        """The object's transaction, if it `is_plain`. Then the change counts as a user. It needs a turn only if it has
+        to wait for a child."""
+        transaction = self._by_gfid.get(gfid)
+        if transaction is None or not transaction.is_plain():
+            return None
+        transaction.users += 1
+        transaction.used = True
+        return transaction
+
     async def enter(
         self, call: Call, target: Loc | Fd, claim: Claim, begin: Callable[[], OpenTransaction]
     ) -> OpenTransaction:
@@ -84,7 +94,7 @@ class OpenTransactions:
         try:
             await transaction.enter(claim)
         except BaseException:
-            self._count_out(transaction)
+            self.count_out(transaction)
             raise
         return transaction
 
@@ -146,7 +156,7 @@ class OpenTransactions:
     def leave(self, transaction: OpenTransaction, claim: Claim, closes: bool = False) -> None:
         """End the turn of a change. It no longer counts as a user."""
         transaction.leave(claim)
-        self._count_out(transaction, closes)
+        self.count_out(transaction, closes)
 
     async def _join(self, call: Call, target: Loc | Fd, begin: Callable[[], OpenTransaction]) -> OpenTransaction:
         """Return the object's transaction once changes may join it. The caller counts as a user."""
@@ -177,7 +187,7 @@ class OpenTransactions:
         except BaseException:
             transaction.closing = True
             if transaction.opened_at:  # it did begin, and then a child raised an exception that is no OSError
-                self._count_out(transaction)
+                self.count_out(transaction)
             else:
                 transaction.steps.when_over(lambda: self._over(transaction))
             raise
@@ -208,11 +218,11 @@ class OpenTransactions:
             self._over(transaction)
             return
         self._opened(transaction)
-        self._count_out(transaction)
+        self.count_out(transaction)
         if not transaction.closing:
             self._keep_open(transaction)
 
-    def _count_out(self, transaction: OpenTransaction, closes: bool = False) -> None:
+    def count_out(self, transaction: OpenTransaction, closes: bool = False) -> None:
         """One user less. If it was the last, end the transaction, or leave it open for a while if changes may still
         join."""
         transaction.users -= 1
@@ -359,6 +369,10 @@ class OpenTransactions:
 
     def is_open(self, gfid: Gfid) -> bool:
         return gfid in self._by_gfid
+
+    def is_plain(self, gfid: Gfid) -> bool:
+        transaction = self._by_gfid.get(gfid)
+        return transaction is not None and transaction.is_plain()
 
     def goes_on_without_a_child(self, gfid: Gfid) -> bool:
         """Has the object's transaction dropped a child that is up? It has refused an earlier change."""

@@ -75,12 +75,11 @@ class ReadChoice:
             return next(iter(copies))
         if self.preferred in copies:
             return self.preferred  # type: ignore[return-value]
-        near = [child for child in copies if child in self.near] if self.near else ()
-        candidates = near or copies
+        candidates = (self.near.intersection(copies) or copies) if self.near else copies
         if self._hashed:
             hashed = (gfid[15] ^ gfid[14] ^ self._salt) % self.children
             if hashed in candidates:
                 return hashed
         if self.mode is HashMode.FEWEST_READS:
-            return min(candidates, key=lambda child: (self.under_way[child], child))
+            return min(sorted(candidates), key=self.under_way.__getitem__)
         return min(candidates)

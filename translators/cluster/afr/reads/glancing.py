@@ -29,13 +29,13 @@ def glance(afr: ReplicaSet, call: Call, loc: Loc, path: bytes) -> Iatt | None:
     first: Iatt | None = None
     for child in up:
         iatt = afr.children[child].glance(call, loc, path)
-        if iatt is None or (first is not None and not alike(first, iatt) and not _may_stand_in(copies, first, iatt)):
+        if iatt is None:
+            return None
+        if not (first is None or first is iatt or alike(first, iatt) or _may_stand_in(copies, first, iatt)):
             return None
         first = found[child] = iatt
-    if first is NO_OBJECT:
+    if first is NO_OBJECT or first is None:
         return first
-    if first is None:
-        return None
     readable = copies.known_readable(first.gfid)
     if not readable:  # only stand-ins are here
         return None
@@ -45,7 +45,10 @@ def glance(afr: ReplicaSet, call: Call, loc: Loc, path: bytes) -> Iatt | None:
 
 
 def alike(one: Iatt, other: Iatt) -> bool:
-    return _same_object(one, other) and (one.st.st_size == other.st.st_size or not one.is_file)
+    st, other_st = one.st, other.st
+    if st.st_mode == other_st.st_mode and st.st_size == other_st.st_size:
+        return one.gfid == other.gfid
+    return _same_object(one, other) and (st.st_size == other_st.st_size or not one.is_file)
 
 
 def _same_object(one: Iatt, other: Iatt) -> bool:
