@@ -155,9 +155,10 @@ class Names:
         except OSError as error:
             if error.errno in CANNOT_LINK:
                 raise fail(errno.EINVAL, "rename without replacing") from error
-            if error.errno not in (errno.ENOTCONN, errno.EIO):
+            if error.errno not in (errno.ENOTCONN, errno.EIO, errno.ESTALE):
                 raise
-            # A unify cannot link a file whose disk is away or lost, but it can move it.
+            # A unify cannot link a file whose disk is away or lost, but it can move it. So can a mirror whose good
+            # copies of the new folder lack the file.
             await self._refuse_existing(caller, Loc(parent=target.gfid, name=new))
             return await self._rename(caller, node, old, target, new)
         await self.session.top.unlink(caller.brief, Loc(moved.gfid, node.gfid, old))

@@ -352,3 +352,23 @@ async def test_a_file_whose_disk_is_away_is_moved_but_replaces_nothing() -> None
         for name in (b"1", b"2"):
             await mount.ask(Request.RENAME2, how + name + b"\0new" + name + b"\0")
             await mount.ask(Request.LOOKUP, b"new" + name + b"\0")
+
+
+@pytest.mark.anyio
+async def test_a_file_is_moved_to_a_folder_that_is_whole_only_on_a_copy_without_the_file() -> None:
+    """The disks were full in turn. No copy can link the file, but a rename heals the two folders first."""
+    copies = [Switch(name, (Memory(f"disk-{name}"),)) for name in "ab"]
+    async with fake_kernel(Afr("mirror", copies, self_heal_daemon=False)) as mount:
+
+        async def folder(name: bytes, above: int = kernel.ROOT) -> int:
+            return kernel.ENTRY.unpack(await mount.ask(Request.MKDIR, kernel.MKDIR.pack(0o755, 0) + name, above))[0]
+
+        one, two = await folder(b"one\0"), await folder(b"two\0")
+        for copy, above in zip(copies, (two, one), strict=True):
+            copy.refuse = lambda fop, _: OSError(errno.ENOSPC, "full") if fop in ("create", "mknod") else None
+            await mount.ask(Request.CREATE, kernel.CREATE.pack(os.O_RDWR, 0o100644, 0, 0) + b"f\0", above)
+            copy.refuse = lambda *_: None
+
+        await mount.ask(Request.RENAME2, kernel.RENAME2.pack(two, kernel.RENAME_NOREPLACE, 0) + b"f\0moved\0", one)
+
+        await mount.ask(Request.LOOKUP, b"moved\0", two)
