@@ -282,11 +282,13 @@ def unpack(packed: object) -> Iterator[Missed]:
     at = 0
     while at + _LENGTHS.size <= len(data):
         lengths = _LENGTHS.unpack_from(data, at)
-        at += _LENGTHS.size
-        if at + sum(lengths) > len(data):
+        name_at = at + _LENGTHS.size
+        copy_at = name_at + lengths[0]
+        stood_at = copy_at + lengths[1]
+        at = stood_at + lengths[2]
+        if at > len(data):
             return
-        name, copy, stood = (data[at + sum(lengths[:n]) : at + sum(lengths[: n + 1])] for n in range(3))
-        at += sum(lengths)
+        name, copy, stood = data[name_at:copy_at], data[copy_at:stood_at], data[stood_at:at]
         yield Missed(name, copy.decode("ascii", "replace"), Stood.from_text(stood.decode("ascii", "replace")))
 
 

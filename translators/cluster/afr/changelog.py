@@ -99,7 +99,8 @@ def made_whole(source: Iatt) -> Counters:
 
 def taken_back(counters: Counters) -> bytes:
     """The xattrop value that subtracts counters that were read before."""
-    return COUNTERS.pack(*(-count % 2**32 for count in counters))
+    data, metadata, entry = counters
+    return COUNTERS.pack(-data % 2**32, -metadata % 2**32, -entry % 2**32)
 
 
 def unpacked(value: object) -> Counters:

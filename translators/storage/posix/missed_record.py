@@ -29,7 +29,7 @@ from volgraph.graph.missed import EVERY_COPY, TAG_LENGTH, UNKNOWN, Stood, is_cop
 from ..heal_index import ENTRY_CHANGES
 from ..missed_record import MissedRecord, Parts
 from .disk_index import FOLDER
-from .handles import NEW
+from .handles import NEW, handle_name
 from .spare_room import SpareRoom
 
 NAMES = FOLDER + b"/" + ENTRY_CHANGES.encode()
@@ -142,11 +142,11 @@ class RecordOnDisk(MissedRecord):
 
 
 def _folder(gfid: Gfid) -> bytes:
-    return NAMES + b"/" + gfid.text.encode()
+    return NAMES + handle_name(gfid)[5:]
 
 
 def _entry(gfid: Gfid, name: bytes) -> bytes:
-    return _folder(gfid) + b"/" + name if name else CONTENTS + b"/" + gfid.text.encode()
+    return _folder(gfid) + b"/" + name if name else CONTENTS + handle_name(gfid)[5:]
 
 
 def _gfids(names: Iterable[bytes]) -> set[Gfid]:

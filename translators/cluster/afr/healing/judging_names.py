@@ -109,6 +109,8 @@ class Judge:
         if len(holding) == len(self.healing.members) and not conflict(iatts):
             return Decision(iatts[0], frozenset(holding))
         stale = {child for child, iatt in holding.items() if await self._is_stale(name, child, holding)}
+        if len(holding) == 1 and not stale and not self.outcome_unknown:  # the others have missed that it was made
+            return Decision(iatts[0], frozenset(holding))
         if len(stale) == len(self.healing.members) and UNKNOWN in self.missed.get(name, {}).values():
             stale = set()  # each copy only says that the name was changed, and none shows that it was removed
         right = {iatt.gfid for child, iatt in holding.items() if child not in stale}

@@ -38,7 +38,7 @@ from volgraph.graph.missed import EVERY_COPY, MISSED_KEY, Missed, copy_tag, ours
 from volgraph.graph.stamps import stamped
 from volgraph.translators.cluster.synced_root import NEVER_SYNCED
 
-from ..changelog import ZEROS, Kind, packed, taken_back, unpacked
+from ..changelog import NONE, ZEROS, Kind, packed, taken_back, unpacked
 from ..locks.child_locks import InodeLock
 from ..locks.held import given
 from ..on_record import NO_RECORD, is_as_left
@@ -173,10 +173,12 @@ class Batch:
         outcomes, start = await self.afr.laggards.gather(answers, self.afr.copies.up), 0
         for file, end in zip(files, ends, strict=True):
             file.answers, start = outcomes[start:end], end
+        if all(each.error is None for each in outcomes):
+            return list(files)
         return [file for file in files if all(each.ok or each.errno in harmless for each in file.answers)]
 
     def _nodes(self, children: Collection[int]) -> list[Translator]:
-        return [self.afr.children[child] for child in sorted(children)]
+        return [*map(self.afr.children.__getitem__, sorted(children))]
 
     async def _inspected(self, files: Sequence[SmallFile]) -> list[SmallFile]:
         """Those of the files that are simple cases, with their `need`."""
@@ -335,9 +337,13 @@ class Batch:
         now on which ones are to hold no bytes."""
         keys = self.afr.copies.keys
         for child, copy in sorted(file.healing.copies.items()):
-            marks = {**copy.record.marks(keys), keys.incomplete: copy.record.incomplete}
-            values = {key: taken_back(counters) for key, counters in marks.items() if any(counters)}
-            values |= keys.standing_in(file.need.unsaid.get(child, ()))
+            record = copy.record
+            marks = [*zip(keys.pending, record.pending, strict=True), (keys.incomplete, record.incomplete)]
+            if record.dirty != NONE:
+                marks += record.dirty_marks(keys).items()
+            values = {key: taken_back(counters) for key, counters in marks if counters != NONE}
+            if child in file.need.unsaid:
+                values |= keys.standing_in(file.need.unsaid[child])
             if values:
                 to.wind(self._nodes([child]), Translator.xattrop, self.call, file.healing.loc, ADD, values)
 
