@@ -583,3 +583,14 @@ def test_a_directory_that_was_kept_beside_is_no_mere_version(run: Run, tmp_path:
 
     assert remove_all.startswith("To remove them all, directories too: ")
     assert (tmp_path / "b/trip-2/new").read_text() == "only here"
+
+
+@pytest.mark.parametrize(("name", "own"), [("trip", "trip-3"), ("_city=Oslo", "_city=Oslo-3")])
+def test_its_own_name_is_free_and_no_part_of_a_table(run: Run, tmp_path: Path, name: str, own: str) -> None:
+    put(tmp_path, {f"a/{name}-2/other": "other", f"a/{name}.conflict-b-2025-12-31/new": "only here"})
+    assert run("heal", "--verify", "m.vol")[0] == 0
+
+    *_, keep, _, _ = run("heal", "--versions", "m.vol")[1].splitlines()
+    typed(keep.partition("give it a name of its own: ")[2], tmp_path)
+
+    assert (tmp_path / "b" / own / "new").read_text() == "only here"

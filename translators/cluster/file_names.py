@@ -68,12 +68,15 @@ def is_kept_version(name: bytes) -> bool:
     return KEPT.search(name) is not None
 
 
+def without_tag(version: bytes) -> bytes:
+    found = KEPT.search(version)
+    return version[: version.rindex(b".conflict-")] + ((found and found[2]) or b"")
+
+
 def file_of(version: bytes) -> bytes:
     """The name of the file beside which a version was kept. Of a very long name the end is missing."""
-    found = KEPT.search(version)
-    ending = (found and found[2]) or b""
-    name = version[: version.rindex(b".conflict-")] + ending
-    is_hidden = not ending and name.startswith(b"_") and PART_OF_TABLE.fullmatch(name[1:])
+    name = without_tag(version)
+    is_hidden = name.startswith(b"_") and version.startswith(name) and PART_OF_TABLE.fullmatch(name[1:])
     return name[1:] if is_hidden else name
 
 

@@ -41,32 +41,51 @@ async def kept_versions(args: argparse.Namespace, where: VolumePath) -> int:
             print(printable(f"{'discarded' if args.discard else 'kept':11}  {name_of(path)}  {about}"))
         version = next((path for path, st in found if not stat.S_ISDIR(st.st_mode)), "")
         file = version and await _real_file_of(volume, version)
+        directory = next((path for path, st in found if stat.S_ISDIR(st.st_mode)), "")
+        own_name = directory and await _free_name_for(volume, directory)
         strays = [each for each in await look_over(volume.graph, where.path, change=False) if each.kind == "stray"]
     words = SpecWords(where.spec, spec_options_of(args))
     print(f"{len(found):,} {'discarded' if args.discard else 'kept'}")
     if found and not args.discard:
-        print(*_advice(found, newer, file, where, words), sep="\n")
+        print(*_advice(found, newer, file, own_name, where, words), sep="\n")
     for line in found_lines([each for each in strays if versions_among([each])], words):
         print(line)  # a cluster/unify shows what a mirror below it has kept from its next heal on
     return 0
 
 
 def _advice(
-    found: Sequence[tuple[str, os.stat_result]], newer: int, file: str, where: VolumePath, words: SpecWords
+    found: Sequence[tuple[str, os.stat_result]],
+    newer: int,
+    file: str,
+    own_name: str,
+    where: VolumePath,
+    words: SpecWords,
 ) -> Iterator[str]:
-    """`file`: that of the first version. A directory is no mere version: its files may be nowhere else."""
+    """`file`: that of the first version. `own_name`: a free one for the first directory, which is no mere version: its
+    files may be nowhere else."""
     directories = [path for path, st in found if stat.S_ISDIR(st.st_mode)]
     files = [path for path, st in found if not stat.S_ISDIR(st.st_mode)]
     if files:
         take = words.command("mv", path=files[0], after=f"{where.spec}:{file}")
         yield f"To take one in place of its file: {take}"
     if directories:
-        keep = words.command("mv", path=directories[0], after=f"{where.spec}:{_file_of(directories[0])}-2")
+        keep = words.command("mv", path=directories[0], after=f"{where.spec}:{own_name}")
         yield f"A directory may have files that are nowhere else. To keep it, give it a name of its own: {keep}"
     yield f"To remove one: {words.command('rm', *['-r'] * (not files), path=(files or directories)[0])}"
     remove_all = words.command("heal", "--versions", "--discard", path=where.path if where.path != "/" else "")
     risks = f", {newer:,} of them newer than the file" * bool(newer) + ", directories too" * bool(directories)
     yield f"To remove them all{risks}: {remove_all}"
+
+
+async def _free_name_for(volume: Volume, directory: str) -> str:
+    """`mv` would put it into a directory that has the name already. A part of a table keeps its `_`."""
+    from volgraph.translators.cluster.file_names import without_tag
+
+    above, kept = os.path.split(directory)
+    name, number = os.path.join(above, os.fsdecode(without_tag(os.fsencode(kept)))), 2
+    while await volume.exists(f"{name}-{number}"):
+        number += 1
+    return f"{name}-{number}"
 
 
 async def _is_newer(volume: Volume, version: str, st: os.stat_result) -> bool:
