@@ -30,6 +30,7 @@ from tests.acceptance.copies.histories import (
 )
 from tests.acceptance.serving import Served, client
 from volgraph import HealReport
+from volgraph.graph import ROOT_GFID
 from volgraph.graph.last_equal import Equality, Look
 from volgraph.healing import forget
 from volgraph.translators import Afr, Posix
@@ -489,3 +490,16 @@ def test_a_file_that_is_saved_anew_is_read_though_the_copy_has_missed_other_name
     rested(b / "x")
     with mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"edited"
+
+
+def test_a_file_that_was_saved_anew_is_examined_while_its_comparison_waits(a: Path, b: Path) -> None:
+    """The heal of its folder has given it the old gfid. It has the old size, so nothing else tells."""
+    synced(a, b, x=b"old", other=b"other")
+    as_a_new_file(b / "x", b"new")
+    os.utime(b / "x", (time.time() + 60,) * 2)
+    with mirror(a, b) as vol:
+        (afr,) = vol.graph.find(Afr)
+        vol._portal.call(afr.crawler.settle, ROOT_GFID, b"")
+        with pytest.raises(OSError, match="Input/output error"):
+            vol.rename("/other", "/x")
+    assert (files(a)["x"], files(b)["x"]) == (b"old", b"new")

@@ -717,6 +717,7 @@ class Crawler:
                     await healing.inspect()
                     await examine_contents(healing, quick=True)
                     await doubt_restored_marks(healing, quick=True)
+                    self.afr.copies.saved_anew.discard(gfid)
                     await healing.inspect()
         except (OSError, NotNow, SplitBrain):
             return False

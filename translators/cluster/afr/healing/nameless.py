@@ -138,6 +138,9 @@ class Adoption:
             if alike and (judge.outdated(name, child) or await self._is_blamed(child, shared)):
                 stood = await self._stood_before(name, child, shared)
                 await owe_contents(self.healing.afr, self.healing.call, shared, child, holders)
+            if alike and holders and own_kind == FILE:
+                self.healing.afr.copies.saved_anew.add(shared)
+                self.healing.afr.copies.ask_again(shared)
             iatt = await self._give(child, name, shared if alike else self._new_gfid())
             if iatt is not None and await self._is_one_of(child, iatt, stood):
                 await self.healing.say_it_is_ours(shared, holders, [child])

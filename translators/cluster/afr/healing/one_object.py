@@ -28,6 +28,8 @@ async def heal_object(healing: Healing, found: Callable[[Gfid], None]) -> Result
     except Damaged:
         await note_damage(healing)
         raise
+    if healing.compares:
+        healing.afr.copies.saved_anew.discard(healing.gfid)
     if healing.damaged and healing.found:
         await note_damage(healing)
     if (healing.damaged and healing.found) or healing.damaged_names:

@@ -107,7 +107,8 @@ async def lookup(
     await refuse_older(afr, gfid, outcomes, same_object)
     inspection = inspection_of(afr, gfid, told.generation, told.moment, same_object)
     afr.copies.inodes[gfid].learn(inspection)
-    looks_changed = inspection.looks_edited(afr.choice.shared) or later_than_accusers(same_object)
+    is_saved_anew = gfid in afr.copies.saved_anew
+    looks_changed = is_saved_anew or inspection.looks_edited(afr.choice.shared) or later_than_accusers(same_object)
     if loc.named and not settled and looks_changed and await afr.healer.examine(gfid):
         return await lookup(afr, call, loc, settled=True)  # the edited copy is on record now
     if afr.strict_reads and may_wait and call.pid >= 0 and may_be_undone(afr, inspection):

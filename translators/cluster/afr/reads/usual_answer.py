@@ -45,7 +45,7 @@ def usual_answer(
             return None  # see `looks_edited`
     assert first is not None
     gfid, good = first.gfid, frozenset(voters)
-    if loc.name and loc.gfid not in (NULL_GFID, gfid):
+    if (loc.name and loc.gfid not in (NULL_GFID, gfid)) or gfid in copies.saved_anew:
         return None
     if afr.transactions.own_marks(gfid, moment) or afr.laggards.readable(gfid, good) != good:
         return None
