@@ -7,6 +7,7 @@ import shlex
 import shutil
 import signal
 import socket
+import stat
 import subprocess
 import sys
 import tempfile
@@ -333,6 +334,9 @@ def as_nobody(*words: str | Path, **environment: str) -> subprocess.CompletedPro
 def test_an_ordinary_user_mounts(users_folder: Path) -> None:
     directory = users_folder / "mnt"
     done = as_nobody("mount", "--background", users_folder / "mirror.vol", directory)
+    if not os.stat("/dev/fuse").st_mode & stat.S_IWOTH:
+        assert (done.returncode, "chmod 666 /dev/fuse" in done.stderr) == (1, True), done.stderr
+        pytest.skip("NOT RUN: a mount by an ordinary user, as /dev/fuse is closed to them here")
     assert (done.returncode, done.stderr.count("\n")) == (0, 1), "the question whether the disks are mounted"
     script = f"cd {directory} && echo text > f && cat f && id -u"
     done = subprocess.run([*NOBODY, "sh", "-c", script], capture_output=True, text=True, timeout=PATIENCE)

@@ -92,6 +92,8 @@ def _fusermount(*words: str, **how: object) -> None:
     done = subprocess.run([program, *words], stderr=subprocess.PIPE, text=True, check=False, **how)  # type: ignore[call-overload]
     if done.returncode:
         message = done.stderr.strip().rpartition("\n")[2] or f"fusermount3 ended with status {done.returncode}"
+        if message.endswith(f"{DEVICE}: {os.strerror(errno.EACCES)}"):
+            message += f" (mount as root, or have root open it to all users, as most systems do: chmod 666 {DEVICE})"
         busy = "busy" in message
         raise OSError(errno.EBUSY if busy else errno.EPERM, message)
 
