@@ -59,6 +59,12 @@ class Clock:
         return news.settled
 
 
+def monotonic_here(clock: Clock) -> Callable[[], float]:
+    """`clock.monotonic` for callers on the present event loop. To look for that loop takes a system call each time."""
+    loop = running_loop()
+    return loop.time if loop is not None and type(clock) is Clock else clock.monotonic
+
+
 class Blocking(Protocol):
     """Runs calls that may block."""
 

@@ -19,6 +19,7 @@ import attrs
 from volgraph.graph import Call, Fd, Graph, ReadyReply, ReplyFuture, State, Translator, Xdata, started
 from volgraph.graph.errors import CopiesDiffer, with_errno
 from volgraph.graph.lazy_attrs import define
+from volgraph.graph.seams import monotonic_here
 
 from .attaching import owner_of
 from .errors import OTHER_LOOP, StrPath
@@ -71,12 +72,14 @@ class Caller:
     """The fds of files that Python collected before they were closed, each with the call that owns its locks."""
     _fops: int = attrs.field(init=False, default=0)
     _yield_at: float = attrs.field(init=False, default=0.0)
+    _now: Callable[[], float] = attrs.field(init=False)
     _ended: str = attrs.field(init=False, default="")
     _thread: int = attrs.field(init=False, factory=get_ident)
     """The thread of the event loop."""
 
     def __attrs_post_init__(self) -> None:
         random = self.graph.seams.random
+        self._now = monotonic_here(self.graph.seams.clock)
         self.waits_for_others = any(node.remote for node in self.graph.nodes)
         self._waits_always = all(node.remote or node.below for node in self.graph.nodes)
         self.client = f"volume-{random.getrandbits(64):016x}"
@@ -137,11 +140,9 @@ class Caller:
     def owes_a_yield(self) -> bool:
         """Counts one more call of the top node. True: other tasks must run before it, or it is refused."""
         self._fops += 1
-        return (
-            self._fops >= FOPS_BEFORE_YIELD
-            or (not self._waits_always and self.graph.seams.clock.monotonic() > self._yield_at)
-            or get_ident() != self._thread
-        )
+        if self._fops >= FOPS_BEFORE_YIELD or get_ident() != self._thread:
+            return True
+        return not self._waits_always and self._now() > self._yield_at
 
     async def yield_now(self) -> None:
         if self._ended:
@@ -151,7 +152,7 @@ class Caller:
         await anyio.lowlevel.checkpoint()
         if self.top.state is State.DOWN:
             await self.look_for_disks()
-        self._fops, self._yield_at = 0, self.graph.seams.clock.monotonic() + SECONDS_BEFORE_YIELD
+        self._fops, self._yield_at = 0, self._now() + SECONDS_BEFORE_YIELD
 
     async def look_for_disks(self) -> None:
         """Use the disks that are back since they were last looked at."""

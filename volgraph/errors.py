@@ -53,18 +53,16 @@ def retry_stale(method: Callable[P, Coroutine[Any, Any, R]], paths: int = 1) -> 
 
     @functools.wraps(method)
     async def run(*args: P.args, **kwargs: P.kwargs) -> R:
-        try:
-            for _ in range(TRIES_MAX - 1):
-                try:
-                    return await method(*args, **kwargs)
-                except OSError as error:
-                    if error.errno != errno.ESTALE:
-                        raise
-            return await method(*args, **kwargs)
-        except OSError as error:
-            volume, *given = signature().bind(*args, **kwargs).arguments.values()
-            error = volume._caller.explained(error)
-            raise at_path(error, *map(volume._caller.named, given[:paths]))  # noqa: B904 (it is the same error)
+        tries = 1
+        while True:
+            try:
+                return await method(*args, **kwargs)
+            except OSError as error:
+                if error.errno != errno.ESTALE or tries == TRIES_MAX:
+                    volume, *given = signature().bind(*args, **kwargs).arguments.values()
+                    at_path(volume._caller.explained(error), *map(volume._caller.named, given[:paths]))
+                    raise
+            tries += 1
 
     return run
 

@@ -26,7 +26,6 @@ from volgraph.graph import (
     Fd,
     Flock,
     Gfid,
-    Iatt,
     Loc,
     LockCommand,
     Locked,
@@ -96,8 +95,7 @@ class Afr(Assembly):
 
     # --- names -------------------------------------------------------------------------------------------------
 
-    def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
-        return glance(self, call, loc, path)
+    glance = glance
 
     async def lookup_along(self, call: Call, way: Way) -> LookedUp:
         return await lookup_along(self, call, way)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, TypeVar
 
 from volgraph.graph import Call, Made, Removed, Xdata
-from volgraph.graph.missed import STOOD_KEY
+from volgraph.graph.missed import STOOD_KEY, Standing
 
 from .transaction import Transaction
 
@@ -20,7 +20,8 @@ def plain_reply(transaction: Transaction, call: Call, generation: int, replies: 
     afr, everywhere, first = transaction.afr, transaction.good_in_all, replies[0]
     copies = afr.copies
     if type(first) is Removed:
-        return without_stood(call, replies[afr.choice.of(everywhere, transaction.gfids[0])])
+        told = afr.choice.of(everywhere, transaction.gfids[0]) if call.attributes else 0  # else all say the same
+        return without_stood(call, replies[told])
     gfid = first.iatt.gfid
     for reply in replies:
         if reply.iatt.gfid != gfid:
@@ -40,7 +41,9 @@ def plain_reply(transaction: Transaction, call: Call, generation: int, replies: 
 def without_stood(call: Call, reply: R) -> R:
     """The reply without the answer to a question that only this afr has asked."""
     xdata: Xdata | None = reply.xdata  # type: ignore[attr-defined]
-    if xdata is not None and STOOD_KEY in xdata and (call.xdata is None or call.asked(STOOD_KEY) is None):
+    if type(xdata) is Standing and call.xdata is None:
+        reply.xdata = None  # type: ignore[attr-defined]
+    elif xdata is not None and STOOD_KEY in xdata and call.asked(STOOD_KEY) is None:
         others = {key: xdata[key] for key in xdata if key != STOOD_KEY} if len(xdata) > 1 else None
         reply.xdata = others  # type: ignore[attr-defined]
     return reply
