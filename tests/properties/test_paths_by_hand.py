@@ -1,14 +1,15 @@
 """What a person changes on one copy between two calls is noticed by the next call, also if that call tells at once what
 stands at a path."""
 
+import os
 from pathlib import Path
 
 import pytest
 
 from tests.properties.by_hand import Step, play
 from tests.turns import by_turns
+from volgraph.graph.disk import Disk
 from volgraph.translators.cluster.afr.reads import glancing
-from volgraph.translators.storage.posix import glancing as posix
 
 BEGIN: list[Step] = [
     ("makedirs", "/d/e/f"),
@@ -72,10 +73,15 @@ class Anywhere(bytes):
         return False
 
 
+def open_folders_are_anywhere(path: bytes, **more: int) -> bytes:
+    target = os.readlink(path, **more)
+    return Anywhere(target) if os.fsencode(path).startswith(b"/proc/self/fd/") else target
+
+
 FAULTS: dict[str, tuple[object, str, object, str, str]] = {
     "sizes are not compared": (glancing, "alike", lambda one, other: one.gfid == other.gfid, "edited", "stat"),
     "a folder made anew counts as the old one": (
-        *(posix, "_place_of", lambda brick, fd: Anywhere()),
+        *(Disk, "readlink", staticmethod(open_folders_are_anywhere)),
         *("folder made anew", "unlink"),
     ),
 }
