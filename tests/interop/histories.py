@@ -255,7 +255,7 @@ def open_files_lose_a_copy(play: Play) -> None:
     play.sees()
     for number, name in enumerate(names):
         play.do(name, *WHILE_OPEN[name](number), ("close", number))
-    play.settle()
+    play.settle(WHILE_OPEN_SECONDS if play.kind == "theirs" else 0)  # it may keep the mark of a closed file
 
 
 def client_killed_after_writes(play: Play) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 import attrs
 
 from tests.interop.changelogs import Left, left_on
-from tests.interop.real_gluster import Brick, Gluster, wait_until
+from tests.interop.real_gluster import START_SECONDS, Brick, Gluster, wait_until
 from tests.interop.sessions import Kind, Session, Word
 from tests.interop.troubled_bricks import TroubledBrick
 from tests.interop.volfiles import Option, replicate_volfile
@@ -156,9 +156,9 @@ class Play:
         assert isinstance(brick, TroubledBrick)
         brick.turn(*troubles)
 
-    def settle(self) -> None:
-        """A client may answer before it has taken its last marks back."""
-        wait_until(lambda: self._dirty() <= self._dirty_before, "nothing is under way")
+    def settle(self, longer: float = 0) -> None:
+        """A client may answer before it has taken its last marks back. `longer`: seconds more than usual."""
+        wait_until(lambda: self._dirty() <= self._dirty_before, "nothing is under way", START_SECONDS + longer)
 
     def quiet(self) -> None:
         """As settle, where some marks are to stay."""
