@@ -42,7 +42,7 @@ GLUSTER_DOES = {
 LEFT_OUT = re.compile(r"(\S+) is (?:missing in the|not in this) spec")
 OLDER_DISK = ("bring this one up to date", "joins them", "an older state of itself")
 """What is said of a disk that was in use before, and may have files that the volume has removed."""
-SUCCEEDED = "another disk has taken its place"
+HAS_SUCCESSOR = "another disk has taken its place"
 BEHIND = re.compile(r"misses changes that (.+?) has: bring that back")
 IN_SHORT = re.compile(r"(?<!volgraph )\bheal --(?:(?:accept|forget) [^\s);,]+(?: --join)?|verify\b|adopt\b)")
 SERVER = re.compile(r"start the server on ([^\s)]+)")
@@ -90,7 +90,7 @@ def commands_in(advice: str, names: Collection[str], spec: SpecWords) -> Iterato
             yield NextCommand(spec.command("heal", "--accept", name), purpose)
         elif _says(advice, f"heal --accept {name}") and any(words in advice for words in OLDER_DISK):
             purpose = f"brings {name} up to date; files that only it has come back, also if they were deleted since"
-            if SUCCEEDED in advice:
+            if HAS_SUCCESSOR in advice:
                 purpose = f"only if this disk is to take the other one's place, else the spec is old: {purpose}"
             yield NextCommand(spec.command("heal", "--accept", name), purpose)
         elif _says(advice, f"heal --accept {name}"):

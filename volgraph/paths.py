@@ -115,8 +115,9 @@ class Paths:
 
     def at_once(self, path: StrPath, follow: bool = False) -> Place | None:
         """The usual case, in few steps: a path of nothing but names, of which local bricks can tell at once what stands
-        there. None in any other case: then `find` or `place` tells. The caller must not owe a yield."""
-        text = path if type(path) is str else os.fspath(path)
+        there. None in any other case: then `find` or `place` tells. It never yields, so the caller asks
+        `Caller.owes_a_yield` first."""
+        text = os.fspath(path)
         if self.caller.waits_for_others or not isinstance(text, str) or text[-1:] in "/" or text[0] == ".":
             return None
         if "//" in text or "/." in text or "\0" in text:

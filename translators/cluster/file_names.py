@@ -13,8 +13,8 @@ ENDING = re.compile(rb"(?<=.)\.(?=\d*[A-Za-z])[A-Za-z\d]{1,10}\Z", re.DOTALL)
 """`.jpg`, and not the whole of `.profile`, nor the `.12` of a date."""
 KEPT = re.compile(rb"\.conflict-.+-\d{4}-\d\d-\d\d(-\d+)?(\.[A-Za-z\d]{1,10})?\Z", re.DOTALL)
 PART_OF_TABLE = re.compile(rb"\w+=.*|.+\.(?:parquet|orc|arrow|feather|avro)", re.DOTALL | re.IGNORECASE)
-"""`part-0.parquet` and `city=Oslo`. pandas, Spark and others read all that a table's folder holds as its rows, except
-for names that begin with `_`."""
+"""`part-0.parquet` and `city=Oslo`. pandas and pyarrow read every file in a table's folder, unless its name begins
+with `_`."""
 UNFINISHED = re.compile(rb"\.(.+)\.(?:[A-Za-z\d]{6}|[\da-f]{12})|(.+)\.(?:part|partial|crdownload|tmp)", re.DOTALL)
 """The names under which rsync, our fsspec, browsers and many other programs write a file before they rename it."""
 
@@ -69,6 +69,7 @@ def is_kept_version(name: bytes) -> bool:
 
 
 def without_tag(version: bytes) -> bytes:
+    """`a.jpg` for `a.conflict-b-2025-12-31.jpg`. A part of a table keeps its `_`."""
     found = KEPT.search(version)
     return version[: version.rindex(b".conflict-")] + ((found and found[2]) or b"")
 

@@ -40,7 +40,7 @@ PROGRESS_BYTES = 16 << 20
 COMPARED_BYTES = 1 << 17
 
 INO_OF_GFID_MIN = 1 << 63
-"""The inode numbers of a volume are made of random gfids, and none but the root's is lower."""
+"""The inode number of an object with a random gfid is at least this. So high a number is no chance match."""
 SAME_TIME_SECONDS = 2
 """How far the copies of a file may differ in its time."""
 

@@ -19,6 +19,7 @@ from ..reads.listing import GLUSTERFS_OWN
 from ..replica_set import ReplicaSet
 
 LOOKS_AGAIN = 2
+"""How often two copies are listed again before their names count as different."""
 
 
 async def has_files(afr: ReplicaSet, child: int) -> bool:

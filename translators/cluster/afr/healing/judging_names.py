@@ -141,7 +141,7 @@ class Judge:
         4. The copy lost its power, and may have lost that the volume removed the object: `_came_back`.
         5. No record tells what stood at this name before: `_is_stale_without_record`. The same if the copy is being
            filled and has another object there: the record may be about a time before its disk was restored. But a file
-           of which its own record says that the volume has removed it is stale.
+           is stale if its own record says that the volume has removed it.
         6. The volume has changed this name, and a good copy has the object at another one: yes. The copy gets it at its
            right place. That need not be the object on record: the copy may have come back, got a new file here, and
            missed that this one was moved, too. But then a copy that has also missed a change of this name proves

@@ -1,7 +1,8 @@
 """Keeping what a person made on one copy where the volume has something else: it gets another name beside.
 
 It is then a file like any other, and the other copies get it, too. So `report.conflict-b-2025-12-31.odt` stands beside
-`report.odt`. It ends as before, because programs tell by that what a file is.
+`report.odt`. It ends as before, because programs tell by that what a file is. A part of a table is named so that its
+readers skip it (see `version_of`).
 """
 
 from __future__ import annotations

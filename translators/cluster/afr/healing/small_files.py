@@ -38,7 +38,7 @@ from volgraph.graph.missed import EVERY_COPY, MISSED_KEY, Missed, copy_tag, ours
 from volgraph.graph.stamps import stamped
 from volgraph.translators.cluster.synced_root import NEVER_SYNCED
 
-from ..changelog import NONE, ZEROS, Kind, packed, taken_back, unpacked
+from ..changelog import ZEROS, Kind, packed, taken_back, unpacked
 from ..locks.child_locks import InodeLock
 from ..locks.held import given
 from ..on_record import NO_RECORD, is_as_left
@@ -178,7 +178,7 @@ class Batch:
         return [file for file in files if all(each.ok or each.errno in harmless for each in file.answers)]
 
     def _nodes(self, children: Collection[int]) -> list[Translator]:
-        return [*map(self.afr.children.__getitem__, sorted(children))]
+        return [self.afr.children[child] for child in sorted(children)]
 
     async def _inspected(self, files: Sequence[SmallFile]) -> list[SmallFile]:
         """Those of the files that are simple cases, with their `need`."""
@@ -337,13 +337,9 @@ class Batch:
         now on which ones are to hold no bytes."""
         keys = self.afr.copies.keys
         for child, copy in sorted(file.healing.copies.items()):
-            record = copy.record
-            marks = [*zip(keys.pending, record.pending, strict=True), (keys.incomplete, record.incomplete)]
-            if record.dirty != NONE:
-                marks += record.dirty_marks(keys).items()
-            values = {key: taken_back(counters) for key, counters in marks if counters != NONE}
-            if child in file.need.unsaid:
-                values |= keys.standing_in(file.need.unsaid[child])
+            marks = {**copy.record.marks(keys), keys.incomplete: copy.record.incomplete}
+            values = {key: taken_back(counters) for key, counters in marks.items() if any(counters)}
+            values |= keys.standing_in(file.need.unsaid.get(child, ()))
             if values:
                 to.wind(self._nodes([child]), Translator.xattrop, self.call, file.healing.loc, ADD, values)
 

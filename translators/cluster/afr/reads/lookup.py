@@ -50,8 +50,7 @@ async def lookup(
     - If they still disagree, some votes may not count (see `votes`).
     - A heal settles the name if a person has moved the object on one copy, if too few copies have it, or if the copies
       have different objects there. If only a person can decide, it puts the conflict on record.
-    - If copies that are not blamed have different sizes, a person has edited one. A heal finds out which, and puts it
-      on record. The same if a blamed copy is the latest: a person may have restored the one that blames it.
+    - If a person may have changed one copy of a file, a heal finds out which, and puts it on record.
 
     `settled`: the last two steps are left out, because they were done already. For calls of the system itself (pid
     below zero) they are never done.
@@ -107,15 +106,20 @@ async def lookup(
     await refuse_older(afr, gfid, outcomes, same_object)
     inspection = inspection_of(afr, gfid, told.generation, told.moment, same_object)
     afr.copies.inodes[gfid].learn(inspection)
-    is_saved_anew = gfid in afr.copies.saved_anew
-    looks_changed = is_saved_anew or inspection.looks_edited(afr.choice.shared) or later_than_accusers(same_object)
-    if loc.named and not settled and looks_changed and await afr.healer.examine(gfid):
+    if loc.named and not settled and _may_be_changed_by_hand(afr, gfid, inspection) and await afr.healer.examine(gfid):
         return await lookup(afr, call, loc, settled=True)  # the edited copy is on record now
     if afr.strict_reads and may_wait and call.pid >= 0 and may_be_undone(afr, inspection):
         certain = await _certain_answer(afr, call, outcomes, inspection, gfid)
         if certain is not None:
             return certain
     return _best_answer(afr, outcomes, inspection, frozenset(found), gfid)
+
+
+def _may_be_changed_by_hand(afr: ReplicaSet, gfid: Gfid, inspection: Inspection) -> bool:
+    """A person may have saved one copy anew, edited one, or restored one that blames a later one."""
+    if gfid in afr.copies.saved_anew or inspection.looks_edited(afr.choice.shared):
+        return True
+    return bool(later_than_accusers(inspection.copies))
 
 
 async def _at_other_names(
