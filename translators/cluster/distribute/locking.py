@@ -88,6 +88,9 @@ async def locked(children: Children, *locks: Lock, wait: bool = True) -> AsyncIt
     All are asked for at once, and none is waited for. If another client has one, all are given back, and that one comes
     first: only it is waited for. So two clients never wait for each other, whatever the order in which the other one
     takes them. EAGAIN, unless the caller waits: another client has one of them.
+
+    The context ends only when the locks are gone. A caller that went on earlier could stop its event loop, by computing
+    or by waiting for another program, before the unlocks have left. That program would then wait for the locks.
     """
     call, order, held = children.own_call(), list(dict.fromkeys(locks)), list[Lock]()
     first = order[0] if wait and len(order) == 1 else None
@@ -105,8 +108,7 @@ async def locked(children: Children, *locks: Lock, wait: bool = True) -> AsyncIt
         yield
     finally:
         holds_locks.reset(before)
-        for lock in held:  # the caller need not wait until they are given back
-            children.tasks.start(_unlocked(call, lock))
+        await _give_back(children, call, held)
 
 
 async def _take_at_once(children: Children, call: Call, locks: list[Lock], held: list[Lock]) -> Lock | None:
