@@ -73,10 +73,7 @@ class Answers(Generic[R]):
 
     def wind(self, children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> None:
         """Call the fop on these children, too. Nothing is awaited."""
-        self._wind(children, fop.__name__, args, kwargs)
-
-    def _wind(self, children: Sequence[Translator], name: str, args: Any, kwargs: Any) -> None:
-        outcomes = self.outcomes
+        name, outcomes = fop.__name__, self.outcomes
         for child in children:
             outcome: Outcome[R] = Outcome(child)
             outcomes.append(outcome)
@@ -92,7 +89,8 @@ class Answers(Generic[R]):
 
     def _await(self, outcome: Outcome[R], answer: Awaitable[R]) -> None:
         self.flawless = False
-        self._on_the_way.append((outcome, started(answer, outcome.child.tasks)))
+        coming = answer if isinstance(answer, ReplyFuture) else started(answer, outcome.child.tasks)
+        self._on_the_way.append((outcome, coming))
 
     def expect(self, child: Translator, answer: Awaitable[R]) -> None:
         """Add a child whose fop was called elsewhere; `answer` is what the fop returned."""
@@ -161,7 +159,7 @@ def _name_child(error: OSError, child: Translator) -> None:
 def wind(children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> Answers[R]:
     """Call one fop on every child, with the same arguments. Nothing is awaited."""
     answers: Answers[R] = Answers()
-    answers._wind(children, fop.__name__, args, kwargs)
+    answers.wind(children, fop, *args, **kwargs)
     return answers
 
 
@@ -183,7 +181,7 @@ def replies_at_once(children: Sequence[Translator], name: str, args: Sequence[An
         replies.append(answer.value)
     else:
         return replies
-    answers._wind(children[len(answers.outcomes) :], name, args, {})
+    answers.wind(children[len(answers.outcomes) :], getattr(Translator, name), *args)
     return answers
 
 

@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Generator
+from functools import partial
 from typing import Any, Generic, NoReturn, TypeVar
+
+from . import replies
 
 R = TypeVar("R")
 
@@ -23,8 +26,17 @@ class Awaited:
 
     __slots__ = ()
 
-    def __getattr__(self, name: str) -> NoReturn:
-        raise AttributeError(f"no {name!r} before the reply is awaited: write `await` before the call of the fop")
+
+def _not_yet(name: str, _: Awaited) -> NoReturn:
+    raise AttributeError(f"no {name!r} before the reply is awaited: write `await` before the call of the fop")
+
+
+# A property for each part of a reply. One `__getattr__` would make Python slower at every attribute of a future.
+for _reply in vars(replies).values():
+    if isinstance(_reply, type) and _reply.__module__ == replies.__name__:
+        for _name in vars(_reply):
+            if not _name.startswith("_"):
+                setattr(Awaited, _name, property(partial(_not_yet, _name)))
 
 
 class ReadyReply(Awaited, Generic[R]):
@@ -43,39 +55,32 @@ class ReadyReply(Awaited, Generic[R]):
 class ReplyFuture(Awaited, Generic[R]):
     """A reply that will come. Cancelling a task that awaits it does not stop the work; it can be awaited again."""
 
-    __slots__ = ("_error", "_settled", "_value", "_wakers")
+    __slots__ = ("_error", "_value", "_wakers", "settled")
 
     def __init__(self) -> None:
-        self._settled = False
+        self.settled = False
         self._value: R | None = None
         self._error: BaseException | None = None
         self._wakers: list[Callable[[], None]] = []
 
-    @property
-    def settled(self) -> bool:
-        return self._settled
-
     def resolve(self, value: R) -> None:
         """Set the reply. The first one counts; later ones are dropped."""
-        if not self._settled:
-            self._value = value
-            self._settle()
+        if not self.settled:
+            self._value, self.settled = value, True
+            if self._wakers:
+                wakers, self._wakers = self._wakers, []
+                for wake in wakers:
+                    wake()
 
     def reject(self, error: BaseException) -> None:
         """Set an error that awaiting raises. Dropped where the future is settled."""
-        if not self._settled:
+        if not self.settled:
             self._error = error
-            self._settle()
-
-    def _settle(self) -> None:
-        self._settled = True
-        wakers, self._wakers = self._wakers, []
-        for wake in wakers:
-            wake()
+            self.resolve(None)  # type: ignore[arg-type]
 
     def when_settled(self, callback: Callable[[], None]) -> None:
         """Call back, synchronously, once the future is settled: at once if it is already."""
-        if self._settled:
+        if self.settled:
             callback()
         else:
             self._wakers.append(callback)
@@ -87,28 +92,31 @@ class ReplyFuture(Awaited, Generic[R]):
         return self._value  # type: ignore[return-value]
 
     def __await__(self) -> Generator[Any, Any, R]:
-        if not self._settled:
-            yield from _suspended(self._wakers)
-        return self.result()
+        if not self.settled:
+            loop = running_loop()
+            if loop is None:
+                yield from _suspended_on_trio(self._wakers)
+            else:
+                future: asyncio.Future[None] = loop.create_future()
+                wake = partial(_wake, future)
+                self._wakers.append(wake)
+                try:
+                    yield from future
+                finally:
+                    if not self.settled:
+                        self._wakers.remove(wake)
+        if self._error is not None:
+            raise self._error
+        return self._value  # type: ignore[return-value]
 
 
-def _suspended(wakers: list[Callable[[], None]]) -> Generator[Any, Any, None]:
-    """Suspend the running task until a waker that is appended here is called; on asyncio and on trio."""
-    loop = running_loop()
-    if loop is not None:
-        future: asyncio.Future[None] = loop.create_future()
+def _wake(future: asyncio.Future[None]) -> None:
+    if not future.done():  # its task may have been cancelled
+        future.set_result(None)
 
-        def wake() -> None:
-            if not future.done():
-                future.set_result(None)
 
-        wakers.append(wake)
-        try:
-            yield from future
-        finally:
-            if wake in wakers:
-                wakers.remove(wake)
-        return
+def _suspended_on_trio(wakers: list[Callable[[], None]]) -> Generator[Any, Any, None]:
+    """Suspend the running task until a waker that is appended here is called."""
     import trio  # here: programs on asyncio need no trio
 
     task = trio.lowlevel.current_task()

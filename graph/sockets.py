@@ -196,6 +196,11 @@ class LoopConnection(asyncio.BufferedProtocol):
     def hold(self) -> None:
         self._sent = True
 
+    @property
+    def held_back(self) -> object | None:
+        """Stands for the messages that wait for the end of this turn of the loop: the same object until they leave."""
+        return self._outgoing or None
+
     def stop_reading(self) -> None:
         if self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()

@@ -128,7 +128,7 @@ class Tasks:
             work.close()
             raise RuntimeError("the graph is not open: nothing can be started on it")
         future: ReplyFuture[R] = ReplyFuture()
-        if self.closed:
+        if self._closed:
             work.close()
             future.reject(fail(errno.ENOTCONN, "the graph was closed"))
             return future
@@ -138,7 +138,6 @@ class Tasks:
             return future
         task = self._loop.create_task(self._run(work, future))  # costs a third of a task in anyio's group
         self._cancel_work.add(task.cancel)
-
         task.add_done_callback(lambda _: self._ended(task.cancel, work, future))
         return future
 

@@ -122,6 +122,10 @@ class TlsConnection:
         if self._below is not None:
             self._below.hold()
 
+    @property
+    def held_back(self) -> object | None:
+        return getattr(self._below, "held_back", None)
+
     def stop_reading(self) -> None:
         if self._below is not None:
             self._below.stop_reading()

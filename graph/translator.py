@@ -131,6 +131,8 @@ class Translator(Fops):
     marks for a mirror above it."""
     bytes_at_once: ClassVar[int] = 0
     """How much one writev may have, if that is more than the children take."""
+    listed_at_once: ClassVar[int] = 0
+    """The best size of a readdirp for all names of a directory, if the node has several children."""
     warning: ClassVar[str] = ""
     """Shown to the author of a spec that uses this type."""
 
@@ -209,11 +211,11 @@ class Translator(Fops):
 
     @property
     def seams(self) -> Seams:
-        return self.graph.seams
+        return (self._graph or self.graph).seams
 
     @property
     def tasks(self) -> Tasks:
-        return self.graph.tasks
+        return (self._graph or self.graph).tasks
 
     @classmethod
     def takes(cls, children: int) -> bool:

@@ -39,21 +39,20 @@ def look_along(node: Node, call: Call, way: Way) -> Awaitable[LookedUp]:
     found = node.glance(call, above[-1], b"/".join(place.name for place in above))
     if found is not None and found.gfid == last.parent:
         return node.lookup(call, last)
-    return _look_at_each(node, call, way)
-
-
-def _look_at_each(node: Node, call: Call, way: Way) -> ReplyFuture[LookedUp]:
-    """Look up all places at the same time. No task waits for the answers: it would cost more than they do."""
-    *above, last = way
     plain = call.with_xdata(None)
     coming = [_asked(node, plain, Loc(parent=place.parent, name=place.name)) for place in above]
-    coming.append(_asked(node, call, last))
+    return at_the_end_of(way, [*coming, _asked(node, call, last)])
+
+
+def at_the_end_of(way: Way, coming: Sequence[ReplyFuture[LookedUp]]) -> ReplyFuture[LookedUp]:
+    """The last answer, out of one for each place. No task waits for the answers: it would cost more than they do."""
+    last = len(way) - 1
     answer: ReplyFuture[LookedUp] = ReplyFuture()
 
     def go_on(at: int) -> None:
         """Take the answers in their order, as far as they have come."""
         try:
-            while at < len(above) and coming[at].settled:
+            while at < last and coming[at].settled:
                 if _found(coming[at]) != way[at].gfid:
                     raise fail(errno.ESTALE, way[at].name)
                 at += 1
@@ -64,7 +63,7 @@ def _look_at_each(node: Node, call: Call, way: Way) -> ReplyFuture[LookedUp]:
         except Exception as error:
             answer.reject(error)
 
-    go_on(0)
+    coming[0].when_settled(partial(go_on, 0))
     return answer
 
 

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Sequence
 from typing import AnyStr, Generic, TypeVar
 
 from volgraph.graph import NULL_GFID, Entry, Fd, Gfid, Iatt, Loc, Stat, fail
+from volgraph.graph.at_once import listed_at_once
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.lazy_attrs import define, frozen
 
@@ -16,7 +17,7 @@ from .paths import Paths
 
 T = TypeVar("T")
 
-LISTING_BYTES = 128 << 10
+SLASH = ord("/")
 LOOKUPS_AT_ONCE = 64
 """How many names are looked up at once if a network lies between. Local bricks answer one as fast as many."""
 
@@ -105,9 +106,9 @@ async def _entries(caller: Caller, directory: Gfid) -> Listed[Entry]:
     await caller.wind_open(fd, top.opendir, caller.call, Loc(directory), fd)
     found: list[Entry] = []
     try:
-        offset = 0
+        offset, size = 0, listed_at_once(top)
         while True:
-            piece = await caller.wind(top.readdirp, caller.call, fd, LISTING_BYTES, offset)
+            piece = await caller.wind(top.readdirp, caller.call, fd, size, offset)
             found += [_checked(entry) for entry in piece.entries if entry.name not in (b".", b"..")]
             if piece.end or not piece.entries:
                 return Listed(found)
@@ -121,7 +122,7 @@ async def _entries(caller: Caller, directory: Gfid) -> Listed[Entry]:
 
 
 def _checked(entry: Entry) -> Entry:
-    if not entry.name or b"/" in entry.name or b"\0" in entry.name:
+    if not entry.name or SLASH in entry.name or 0 in entry.name:
         raise fail(errno.EIO, f"a listing with the name {entry.name!r}")
     return entry
 
@@ -136,7 +137,7 @@ async def with_attributes(caller: Caller, directory: Gfid) -> Listed[tuple[bytes
     listed, paths = await entries(caller, directory), Paths(caller)
     at_once = LOOKUPS_AT_ONCE if caller.waits_for_others else 1
     found: dict[bytes, Iatt | None] = {entry.name: entry.iatt for entry in listed.entries}
-    unknown = [entry for entry in listed.entries if entry.iatt is None or not any(entry.iatt.gfid)]
+    unknown = [entry for entry in listed.entries if entry.iatt is None or entry.iatt.gfid == NULL_GFID]
     for start in range(0, len(unknown), at_once):
         part = unknown[start : start + at_once]
         work = [_looked_up(paths, directory, entry) for entry in part]

@@ -60,7 +60,7 @@ class Pending(ReplyFuture[Any]):
     def __init__(
         self, decode: Callable[[Reader], Any], sent_at: float, waits_for_lock: bool = False, size: int | None = None
     ) -> None:
-        self._settled = False  # these four are ReplyFuture's: calling its __init__ would cost time with each call
+        self.settled = False  # these four are ReplyFuture's: calling its __init__ would cost time with each call
         self._value = None
         self._error = None
         self._wakers = []
@@ -176,19 +176,26 @@ class Calls:
         elif procedure.data_at is not None and type(args[procedure.data_at]) is not bytes:
             args = self._sendable(args, procedure.data_at)
         body = procedure.encode_request(args, number, call.xdata)
-        decode = procedure.decode_opened if procedure.opens else procedure.decode_reply
+        if procedure.opens:
+            decode = procedure.decode_opened
+        else:
+            decode = procedure.decode_reply if call.attributes else procedure.decode_brief
         payload: Buffer = b"" if procedure.data_at is None else args[procedure.data_at]
         if len(payload) > PAYLOAD_BYTES_MAX:
             most = f"one write has {PAYLOAD_BYTES_MAX} bytes at most"
             raise fail(errno.EMSGSIZE, f"{self._owner.name}: {procedure.fop} with {len(payload)} bytes: {most}")
-        self._check_size(procedure.fop, body, payload)
+        if len(body) + len(payload) + HEAD_BYTES_MAX > self.limits.record_bytes or self.ended.settled:
+            self._check_size(procedure.fop, body, payload)
         if procedure.locks and procedure.blocks(args):
             if len(self._calls) >= LOCKS_MAX:
                 raise fail(errno.ENOLCK, f"{self._owner.name}: {LOCKS_MAX} calls wait for locks")
             pending = Pending(decode, self._now(), True)
         else:
             pending = Pending(decode, self._now(), False, args[1] if procedure.asks_for_bytes else len(payload))
-        self._send_in_turn(pending, procedure.number, call, owner, body, payload)
+        if self._bytes_under_way or self._waiting or self._calls_under_way >= CALLS_AT_ONCE:
+            self._send_in_turn(pending, procedure.number, call, owner, body, payload)
+        else:
+            self._send_request(pending, procedure.number, call, owner, body, payload)
         return pending
 
     def _sendable(self, args: Sequence[Any], at: int) -> Sequence[Any]:

@@ -50,6 +50,7 @@ from volgraph.graph import (
 from volgraph.graph import options as kinds
 from volgraph.graph.chains import Step
 from volgraph.graph.missed import MISSED_KEY
+from volgraph.graph.seams import monotonic_here
 from volgraph.graph.translator import IN_SPEC
 from volgraph.graph.ways import Way, look_along
 
@@ -73,6 +74,7 @@ from .forwarded_locks import ForwardedLocks, anonymous
 from .lock_owners import wire_owner
 from .long_waits import LongWaits
 from .opened import OpenFds, release
+from .shared_lookups import SharedLookups
 from .silent_servers import QUICK_SECONDS, is_silent, note
 from .wire import handshake
 from .wire.listing import DOTS
@@ -198,6 +200,7 @@ class Client(Translator):
     _fds: OpenFds = attrs.field(init=False)
     _forwarded: ForwardedLocks = attrs.field(init=False, factory=ForwardedLocks)
     _long_waits: LongWaits = attrs.field(init=False)
+    _lookups: SharedLookups = attrs.field(init=False)
     _uuid: str = attrs.field(init=False, default="")
     _attempts: int = attrs.field(init=False, default=0)
     _changes_wanted: bool = attrs.field(init=False, default=False)
@@ -237,6 +240,7 @@ class Client(Translator):
     def __attrs_post_init__(self) -> None:
         self._fds = OpenFds(self, self.strict_locks)
         self._long_waits = LongWaits(self, self.server)
+        self._lookups = SharedLookups(lambda call, loc: self._wind(BY_FOP["lookup"], call, loc))
 
     def warnings(self) -> Sequence[str]:
         if self.ssl_enabled:
@@ -391,7 +395,7 @@ class Client(Translator):
         )
 
     def _new_calls(self) -> Calls:
-        self._tried = Calls(self, self.seams.clock.monotonic, self.ping_timeout, self.frame_timeout)
+        self._tried = Calls(self, monotonic_here(self.seams.clock), self.ping_timeout, self.frame_timeout)
         return self._tried
 
     def _attach_options(self) -> dict[str, str]:
@@ -529,10 +533,10 @@ class Client(Translator):
 
     def lookup_along(self, call: Call, way: Way) -> Awaitable[LookedUp]:
         """One message, if the server understands it."""
-        if self._ready is None or not self._ready.limits.ways or not 1 < len(way) <= PLACES_MAX:
-            if self._ready is not None and self._ready.connection is not None and len(way) > 1:
-                self._ready.connection.hold()  # the lookups leave together
+        if self._ready is None or self._ready.connection is None or len(way) < 2:
             return look_along(self, call, way)
+        if not self._ready.limits.ways or len(way) > PLACES_MAX:
+            return self._lookups.along(self._ready.connection, call, way)
         return self._wind(BY_FOP["lookup"], call.with_xdata({**(call.xdata or {}), WAY_KEY: encode_way(way)}), way[-1])
 
     @property

@@ -23,7 +23,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.network import Connection
-from volgraph.graph.seams import Seams
+from volgraph.graph.seams import Seams, monotonic_here
 from volgraph.graph.tasks import Tasks
 
 from .served_fds import FDS_MAX
@@ -96,7 +96,7 @@ class Session:
         self._stopping = False
         """The server stops: no more records are taken."""
         self._state_told = State.UNKNOWN
-        self._now = server.seams.clock.monotonic
+        self._now = monotonic_here(server.seams.clock)
         self._began_at = self._now()
         self._partial_since: float | None = None
         """When the record that is still incomplete has begun."""

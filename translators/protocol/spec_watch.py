@@ -41,7 +41,7 @@ from .calls import Calls
 from .client import Client
 from .exchange import Exchange
 from .glusterd_spec import complete, refuse_local_types
-from .mirror_keys import for_bricks, for_mirror
+from .mirror_keys import WITH_KEYS, for_bricks, for_mirror
 from .wire import handshake
 from .wire.xdr import Reader
 
@@ -61,7 +61,7 @@ QUIET_SECONDS = 3.0
 """How long it may take to hear from its last brick, once it is up."""
 
 
-@attrs.define(eq=False, repr=False)
+@attrs.define(eq=False, repr=False, on_setattr=attrs.setters.NO_OP)
 class SpecWatch(Exchange):
     """Go over to the new spec of a volume when glusterd has changed it.
 
@@ -117,8 +117,12 @@ class SpecWatch(Exchange):
             raise OSError(errno.EROFS, self._read_only)
 
     async def _through(self, name: str, args: Any, kwargs: Any) -> Any:
-        args = [for_bricks(name, each) for each in args]
-        reply = await super()._through(name, args, {key: for_bricks(name, each) for key, each in kwargs.items()})
+        if name in WITH_KEYS or kwargs:
+            args = [for_bricks(name, each) for each in args]
+            kwargs = {key: for_bricks(name, each) for key, each in kwargs.items()}
+        elif args[0].xdata:
+            args = for_bricks(name, args[0]), *args[1:]
+        reply = await super()._through(name, args, kwargs)
         for_mirror(reply)
         return reply
 

@@ -258,7 +258,7 @@ async def test_a_listing_of_bricks_that_keep_to_its_size_has_all_names() -> None
         assert sorted(entry.name for entry in listed) == sorted(names)
 
 
-@pytest.mark.parametrize(("page_bytes", "as_told"), [(4096, [3, 3, 3, 5]), (30, [3, 5, 5, 5])])
+@pytest.mark.parametrize(("page_bytes", "as_told"), [(4096, [3, 3, 3, 3]), (110, [3, 3, 3, 5]), (30, [3, 5, 5, 5])])
 async def test_each_part_of_a_listing_tells_the_attributes_of_now(page_bytes: int, as_told: list[int]) -> None:
     """Also of a file that is not where its name is hashed to: it is met early and told last. Names that have room in
     one page are told together, of however many children."""

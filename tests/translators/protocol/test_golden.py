@@ -242,8 +242,8 @@ def test_a_device_is_two_halves_on_the_wire(device: int, halves: int) -> None:
     """As a GlusterFS brick sends it."""
     sent = Iatt(F, Stat(st_mode=stat.S_IFBLK | 0o600, st_rdev=device))
 
-    assert iatt.FORM.unpack(iatt.pack(sent))[iatt.RDEV] == halves
-    assert iatt.WireStat(iatt.pack(sent)).st_rdev == device
+    assert iatt.FORM.unpack(iatt.pack(sent))[4] == halves
+    assert iatt.unpack(iatt.pack(sent)).rdev == device
 
 
 def test_an_iatt_that_is_not_known_is_zeros() -> None:

@@ -9,7 +9,7 @@ from volgraph.graph import Call, LookedUp, Outcome, State
 from volgraph.graph.ways import Way, look_along
 
 from .children import Children, asking
-from .finding import find
+from .finding import find, where_it_belongs
 from .layouts import child_for
 
 
@@ -31,4 +31,6 @@ async def lookup_along(children: Children, call: Call, way: Way) -> LookedUp:
         if error.errno != errno.ENOTCONN:
             raise
         return await look_along(children.node, call, way)
+    if told.value is not None and (answer := where_it_belongs(children, hashed, told.value)) is not None:
+        return answer
     return (await find(children, call, last, answers={hashed: told})).answer

@@ -26,6 +26,10 @@ attributes."""
 OWN_PREFIX = LAYOUT_KEY
 """All extended attributes of a distribute begin so. Callers neither see nor change them."""
 
+OF_FILES = {LINKTO_KEY: 256}
+OF_ANY = {LAYOUT_KEY: 16, **OF_FILES, MDS_KEY: 4}
+"""The attributes that tell where a file is, and where any object is, with their sizes."""
+
 OWN_PID = -4
 """The pid of calls that a distribute makes by itself. Bricks refuse nothing to a pid below zero."""
 
@@ -68,6 +72,7 @@ class Children:
         self.known: Inodes[Known] = Inodes(Known)
         self.owner_salt = b""
         """Random, so that the lock owners of two clients differ."""
+        self._by_name = {child.name: child for child in self.all}
         self._patterns = tuple(patterns)
         self._owners = itertools.count(1)
         self._free: dict[tuple[Gfid, bytes], float] = {}
@@ -93,7 +98,7 @@ class Children:
 
     def called(self, name: str) -> Translator | None:
         """The child of that name, as a link file has it."""
-        return next((child for child in self.all if child.name == name), None)
+        return self._by_name.get(name)
 
     # --- names -------------------------------------------------------------------------------------------------------
 
@@ -129,10 +134,10 @@ def by_system(call: Call) -> Call:
     return attrs.evolve(call, uid=0, gid=0, groups=(), pid=OWN_PID, xdata=None)
 
 
-def asking(call: Call) -> Call:
+def asking(call: Call, keys: Xdata = OF_ANY) -> Call:
     """The same call, which also asks where the object is."""
     xdata = {key: value for key, value in (call.xdata or {}).items() if key not in NOT_FOR_ONE_CHILD}
-    return call.with_xdata({**xdata, LAYOUT_KEY: 16, LINKTO_KEY: 256, MDS_KEY: 4})
+    return call.with_xdata({**xdata, **keys})
 
 
 def without_own(xdata: Xdata | None) -> Xdata | None:

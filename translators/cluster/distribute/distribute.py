@@ -65,7 +65,7 @@ from .children import OWN_PREFIX, Children
 from .copies import ABSENT
 from .directories import child_that_counts
 from .finding import find, found_by_gfid, place_of
-from .listing import Listing
+from .listing import PAGE_BYTES, Listing
 from .name_hash import RSYNC_NAMES
 from .room import Room
 from .using import (
@@ -162,6 +162,7 @@ class Distribute(Translator):
     """True until each child has said whether it is up, or `FIRST_WORD_SECONDS` are over."""
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
+    listed_at_once: ClassVar[int] = PAGE_BYTES
     ignored_options: ClassVar[frozenset[str]] = frozenset(("*",))
 
     def __attrs_post_init__(self) -> None:

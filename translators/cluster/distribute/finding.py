@@ -166,6 +166,14 @@ async def hashed_child(children: Children, directory: Gfid, name: bytes) -> Tran
     return child
 
 
+def where_it_belongs(children: Children, hashed: Translator, reply: LookedUp) -> LookedUp | None:
+    """The answer for the caller, if the child to which a name is hashed has the file itself. None: `find` tells."""
+    if reply.iatt.is_dir or linkto_of(reply.xdata):
+        return None
+    children.known[reply.iatt.gfid].place = hashed
+    return LookedUp(reply.iatt, reply.postparent, without_own(reply.xdata))
+
+
 async def find(
     children: Children, call: Call, loc: Loc, *, everywhere: bool = False, answers: Answers | None = None
 ) -> Found:
@@ -190,9 +198,11 @@ async def find(
             return await _directory(children, call, loc, search.answers)
         found = search.file(hashed)
     if found is None:
-        if not everywhere and len(search.answers) == len(children.all) and search.all_lack_it:
+        if len(search.answers) < len(children.all) or not search.all_lack_it:
+            raise search.error(hashed)
+        if not everywhere:
             children.found_free(loc)  # for the caller, who may be about to make it
-        raise search.error(hashed)
+        raise fail(errno.ENOENT, loc.name)
     if found.hidden and (first is None or first.errno == errno.ENOTCONN):
         name = "a child" if hashed is None else hashed.name
         raise OSError(errno.ENOTCONN, f"{name} cannot be reached, and knows which of two files has this name")

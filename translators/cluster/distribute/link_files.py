@@ -34,7 +34,7 @@ def looks_like_a_link(iatt: Iatt) -> bool:
 
 
 def is_link(iatt: Iatt, xdata: Xdata | None) -> bool:
-    return looks_like_a_link(iatt) and bool(linkto_of(xdata))
+    return xdata is not None and LINKTO_KEY in xdata and looks_like_a_link(iatt) and bool(linkto_of(xdata))
 
 
 def looks_copied(iatt: Iatt) -> bool:

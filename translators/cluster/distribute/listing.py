@@ -12,8 +12,9 @@ from collections.abc import Collection, Sequence
 
 from volgraph.graph import Call, Entries, Entry, Fd, Gfid, Loc, ReplyFuture, Translator, fail
 from volgraph.graph.replies import DIRECTORY, FILE
+from volgraph.graph.whole_listing import LISTING_BYTES
 
-from .children import Children, asking, without_own
+from .children import OF_FILES, Children, asking, without_own
 from .directories import layout_of
 from .finding import find
 from .layouts import Layout, child_for
@@ -21,13 +22,36 @@ from .link_files import linkto_of, looks_copied, looks_like_a_link, without_copi
 
 ENTRY_BYTES = 24
 """What an entry takes of the size that the caller allows, besides its name."""
+PAGE_BYTES = 64 << 20
+"""What a caller asks for that wants all names: room for over a million."""
+LOOKUPS_AT_ONCE = 256
 
 
 async def _names(child: Translator, call: Call, fd: Fd, size: int, offset: int) -> Entries:
+    """The next names of one child. A large page is asked for in parts, as a brick takes them."""
+    reply = await _part(child, call, fd, min(size, LISTING_BYTES), offset)
+    entries = list(reply.entries)
+    while reply.entries and not reply.end and reply.entries[-1].offset != offset:
+        size, offset = size - _bytes_of(reply.entries), reply.entries[-1].offset
+        if size < LISTING_BYTES or not fd.slots:  # without slots it is closed
+            break
+        try:
+            reply = await _part(child, call, fd, LISTING_BYTES, offset)
+        except OSError:  # the next page tells it
+            break
+        entries += reply.entries
+    return Entries(entries, reply.end or not reply.entries)
+
+
+def _bytes_of(entries: Sequence[Entry]) -> int:
+    return ENTRY_BYTES * len(entries) + sum([len(entry.name) for entry in entries])
+
+
+async def _part(child: Translator, call: Call, fd: Fd, size: int, offset: int) -> Entries:
     """With attributes, which tell the link files, if the child has them. A brick of GlusterFS answers EINVAL for the
     directories in which it lists what copies have missed: these have names alone."""
     try:
-        return await child.readdirp(asking(call), fd, size, offset)
+        return await child.readdirp(asking(call, OF_FILES), fd, size, offset)
     except OSError as error:
         if error.errno != errno.EINVAL:
             raise
@@ -85,12 +109,12 @@ class Listing:
                 if entries:  # whoever asks for the next page is told
                     return Entries(entries)
                 raise
-            room -= sum(ENTRY_BYTES + len(entry.name) for entry in reply.entries)
+            room -= _bytes_of(reply.entries)
             if entries and room < 0:
                 return Entries(entries)
             if reply.entries and reply.entries[-1].offset == behind:
                 raise fail(errno.EIO, f"{self.on[child].name}: a listing that does not go on")
-            hashes = self.children.hashes_of(entry.name for entry in reply.entries if entry.kind != DIRECTORY)
+            hashes = self.children.hashes_of([entry.name for entry in reply.entries if entry.kind != DIRECTORY])
             for entry in reply.entries:
                 behind = entry.offset
                 if (shown := self._shown_as(entry, plus)) is None:
@@ -105,9 +129,9 @@ class Listing:
                 self._behind[-1] = (child, 0)
             elif entries:
                 return Entries(entries)
-            if entries and child not in coming:
+            if entries and child not in coming and (offset or child < len(self.on)):
                 return Entries(entries)
-        return await self._rest(call, fd, size, plus)
+        return await self._rest(call, fd, size, entries, plus=plus, is_first=not offset)
 
     def _go_back(self, offset: int) -> None:
         """Forget what was listed behind an offset: the caller lists it again."""
@@ -125,7 +149,7 @@ class Listing:
         if entry.name in self._shown:
             return None
         iatt = entry.iatt
-        if iatt is not None and linkto_of(entry.xdata):
+        if iatt is not None and entry.xdata and linkto_of(entry.xdata):
             if looks_like_a_link(iatt):
                 self._links[entry.name] = iatt.gfid
                 return None
@@ -133,33 +157,37 @@ class Listing:
                 iatt = without_copied_mode(iatt)
         if not plus:
             return Entry(entry.name, 0, entry.kind, entry.gfid)
-        return Entry(entry.name, 0, entry.kind, entry.gfid, iatt, without_own(entry.xdata))
+        return Entry(entry.name, 0, entry.kind, entry.gfid, iatt, entry.xdata and without_own(entry.xdata))
 
     def _belongs_elsewhere(self, layout: Layout, name_hash: int, child: Translator) -> bool:
         hashed = child_for(layout, name_hash)
         return hashed is not child and hashed in self.on
 
-    async def _rest(self, call: Call, fd: Fd, size: int, plus: bool) -> Entries:
-        """What moved while it was listed, and then the end."""
+    async def _rest(self, call: Call, fd: Fd, size: int, page: list[Entry], *, plus: bool, is_first: bool) -> Entries:
+        """Fill a page with the files that are not where their names are hashed to, and with those that moved while they
+        were listed. Then the listing ends. `is_first`: all were met for this page, so their attributes are not old."""
         if self._late is None:
             for name in [name for name, gfid in self._links.items() if self._is_another(name, gfid)]:
                 del self._elsewhere[name]
             moved = sorted(self._links - self._shown.keys() - self._elsewhere.keys())
             found = [await self._found(call, fd, name, self._links[name]) for name in moved]
             self._late = [*self._elsewhere.values(), *(entry for entry in found if entry is not None)]
+        left = [entry for entry in self._late if entry.name not in self._shown]
         entries: list[Entry] = []
-        for entry in [entry for entry in self._late if entry.name not in self._shown]:
+        size -= _bytes_of(page)
+        for entry in left:
             size -= ENTRY_BYTES + len(entry.name)
-            if size < 0 and entries:
-                return Entries(await self._as_of_now(call, fd, entries) if plus else entries)
+            if size < 0 and (page or entries):
+                break
             self._number(entry, len(self.on), 0)
-            entries.append(Entry(entry.name, entry.offset, entry.kind, entry.gfid))
+            attributes = (entry.iatt, entry.xdata) if plus and is_first else (None, None)
+            entries.append(Entry(entry.name, entry.offset, entry.kind, entry.gfid, *attributes))
         if plus:
-            await self._as_of_now(call, fd, entries)
+            await self._as_of_now(call, fd, [entry for entry in entries if entry.iatt is None])
         missing = [child.name for child in self.children.all if child not in (*self.on, *self.lacking)]
-        if missing and not entries:
+        if missing and not page and not entries:
             raise OSError(errno.ENOTCONN, f"{' and '.join(missing)} cannot be reached, and may have more of its files")
-        return Entries(entries, end=not missing)
+        return Entries(page + entries, end=not missing and len(entries) == len(left))
 
     def _is_another(self, name: bytes, gfid: Gfid) -> bool:
         """Does the link file of a name lead to another file than the one that was met? A rename that was broken off
@@ -167,16 +195,15 @@ class Listing:
         met = self._elsewhere.get(name)
         return met is not None and met.gfid != gfid
 
-    async def _as_of_now(self, call: Call, fd: Fd, entries: list[Entry]) -> list[Entry]:
-        """Give these entries their attributes. They were met when an earlier part was listed: what was told then may be
-        old."""
-        tasks = self.children.tasks
-        asked = [tasks.start(self._found(call, fd, entry.name, entry.gfid)) for entry in entries]
-        for entry, answer in zip(entries, asked, strict=True):
-            now = await answer
-            if now is not None and now.gfid == entry.gfid:
-                entry.iatt, entry.xdata = now.iatt, now.xdata
-        return entries
+    async def _as_of_now(self, call: Call, fd: Fd, entries: list[Entry]) -> None:
+        """Give these entries their attributes. What was told for an earlier page may be old."""
+        for first in range(0, len(entries), LOOKUPS_AT_ONCE):
+            some = entries[first : first + LOOKUPS_AT_ONCE]
+            asked = [self.children.tasks.start(self._found(call, fd, entry.name, entry.gfid)) for entry in some]
+            for entry, answer in zip(some, asked, strict=True):
+                now = await answer
+                if now is not None and now.gfid == entry.gfid:
+                    entry.iatt, entry.xdata = now.iatt, now.xdata
 
     async def _found(self, call: Call, fd: Fd, name: bytes, gfid: Gfid | None) -> Entry | None:
         """None: no file has the name. If the file is away, its name is known."""

@@ -14,6 +14,7 @@ from .xdr import PADDING, WORD, Reader, from_text, opaque, text
 
 HEAD = Struct(">IiI")
 """The number of bytes that follow, and twice the number of pairs. A NULL dict has -1 as the first of these two."""
+HEAD_BYTES = HEAD.size
 NULL_DICT = HEAD.pack(0, -1, 0)
 EMPTY_DICT = HEAD.pack(0, 0, 0)
 
@@ -120,11 +121,13 @@ _VALUES: dict[int, Callable[[Reader], Any]] = {
 def decode(reader: Reader) -> dict[str, Any] | None:
     """Read a gfx_dict. None for a NULL one."""
     data, start = reader.data, reader.position
-    end = start + HEAD.size + int.from_bytes(data[start : start + WORD.size], "big")
-    raw = bytes(data[start:end])
-    if raw == NULL_DICT:
+    end = start + HEAD_BYTES
+    head = data[start:end]
+    if head == NULL_DICT:
         reader.position = end
         return None
+    end += int.from_bytes(head[:4], "big")
+    raw = bytes(data[start:end])
     values = _read.get(raw)
     if values is None:
         values = _decoded(raw)
@@ -167,17 +170,15 @@ def _pairs_of(raw: bytes, pairs: int) -> dict[str, Any]:
 # --- xattrs: every value is bytes ------------------------------------------------------------------------------------
 
 
-def encode_xattrs(values: Mapping[str, bytes] | None) -> bytes:
-    return encode(values)
-
-
 def decode_xattrs(reader: Reader) -> dict[str, bytes]:
     """A value that came as another type becomes the bytes that GlusterFS would store for it."""
     values = decode(reader) or {}
     for key, value in values.items():
+        if isinstance(value, bytes):
+            continue
         if isinstance(value, str):
             values[key] = text(value)
-        elif not isinstance(value, bytes):
+        else:
             values[key] = value.st.raw if isinstance(value, Iatt) else str(value).encode()  # type: ignore[attr-defined]
     return values
 

@@ -1,8 +1,9 @@
-"""Attributes on the wire: 148 bytes. They are kept raw until a field is read."""
+"""Attributes on the wire: 148 bytes."""
 
 from __future__ import annotations
 
 from struct import Struct
+from typing import NamedTuple
 
 from volgraph.graph import NOW_NS, NULL_GFID, Gfid, Iatt, NewAttributes
 
@@ -13,10 +14,8 @@ ZEROS = bytes(IATT_BYTES)
 FLAGS = 0x17FF
 """The fields that are valid: all but btime."""
 
-(SIZE, BLOCKS, ATIME, MTIME, CTIME) = (5, 6, 9, 10, 11)
-(ATIME_NSEC, MTIME_NSEC, CTIME_NSEC, NLINK, UID, GID, BLKSIZE, MODE) = (13, 14, 15, 17, 18, 19, 20, 21)
-RDEV = 4
-"""The fields' places in the unpacked FORM."""
+USED = Struct(">40x3Q16x3q8x3I4x5I")
+"""The fields of FORM that a `WireStat` has."""
 
 SECOND = 1_000_000_000
 
@@ -37,71 +36,40 @@ def halves_of(device: int) -> int:
     return major << 32 | minor
 
 
-class WireStat:
-    """A stat result that reads its fields from the bytes of the message."""
+class WireStat(NamedTuple):
+    """A stat result with the fields of a message. A tuple, as Python makes and reads nothing else so fast."""
 
-    __slots__ = ("_words", "raw")
-
-    def __init__(self, raw: bytes) -> None:
-        self.raw = raw
-        self._words: tuple[int, ...] | None = None
-
-    def _read(self) -> tuple[int, ...]:
-        words = self._words = FORM.unpack(self.raw)
-        return words
-
-    @property
-    def st_mode(self) -> int:
-        return (self._words or self._read())[MODE]
-
-    @property
-    def st_nlink(self) -> int:
-        return (self._words or self._read())[NLINK]
-
-    @property
-    def st_uid(self) -> int:
-        return (self._words or self._read())[UID]
-
-    @property
-    def st_gid(self) -> int:
-        return (self._words or self._read())[GID]
+    rdev_halves: int
+    st_size: int
+    st_blocks: int
+    atime: int
+    mtime: int
+    ctime: int
+    atime_nsec: int
+    mtime_nsec: int
+    ctime_nsec: int
+    st_nlink: int
+    st_uid: int
+    st_gid: int
+    st_blksize: int
+    st_mode: int
+    raw: bytes
 
     @property
     def st_rdev(self) -> int:
-        return device_of((self._words or self._read())[RDEV])
-
-    @property
-    def st_size(self) -> int:
-        return (self._words or self._read())[SIZE]
-
-    @property
-    def st_blksize(self) -> int:
-        return (self._words or self._read())[BLKSIZE]
-
-    @property
-    def st_blocks(self) -> int:
-        return (self._words or self._read())[BLOCKS]
+        return self.rdev_halves and device_of(self.rdev_halves)
 
     @property
     def st_atime_ns(self) -> int:
-        return self._time(ATIME, ATIME_NSEC)
+        return self.atime * SECOND + self.atime_nsec
 
     @property
     def st_mtime_ns(self) -> int:
-        return self._time(MTIME, MTIME_NSEC)
+        return self.mtime * SECOND + self.mtime_nsec
 
     @property
     def st_ctime_ns(self) -> int:
-        return self._time(CTIME, CTIME_NSEC)
-
-    def _time(self, seconds: int, nanoseconds: int) -> int:
-        words = self._words or self._read()
-        return words[seconds] * SECOND + words[nanoseconds]
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, WireStat) and self.raw == other.raw
-
-    __hash__ = None  # type: ignore[assignment]
+        return self.ctime * SECOND + self.ctime_nsec
 
     def __repr__(self) -> str:
         return f"WireStat(mode={self.st_mode:o}, size={self.st_size}, nlink={self.st_nlink})"
@@ -144,12 +112,12 @@ def pack(iatt: Iatt | None) -> bytes:
 
 
 def unpack(raw: bytes) -> Iatt:
-    return Iatt(Gfid(raw[:16]), WireStat(raw))
+    return Iatt(Gfid(raw[:16]), tuple.__new__(WireStat, (*USED.unpack(raw), raw)))
 
 
 def unpack_known(raw: bytes) -> Iatt | None:
     """None if the attributes are not known: the gfid is then null."""
-    return None if raw.startswith(NULL_GFID) else Iatt(Gfid(raw[:16]), WireStat(raw))
+    return None if raw.startswith(NULL_GFID) else unpack(raw)
 
 
 # --- setattr: attributes, and bits for those that are to be set ------------------------------------------------------
@@ -185,7 +153,7 @@ def pack_new(new: NewAttributes) -> bytes:
 
 
 def unpack_new(raw: bytes) -> NewAttributes:
-    st = WireStat(raw[:IATT_BYTES])
+    st = unpack(raw[:IATT_BYTES]).st
     (valid,) = VALID.unpack_from(raw, IATT_BYTES)
     return NewAttributes(
         mode=st.st_mode & 0o7777 if valid & SET_MODE else None,

@@ -63,6 +63,11 @@ def _within(limit: int) -> Callable[[Reader], bytes]:
     return read
 
 
+@lru_cache(maxsize=256)
+def _pack_label(label: str | None) -> bytes:
+    return opaque(text(label or ""))
+
+
 def _label(reader: Reader) -> str:
     """The domain of a lock, or the name of an xattr."""
     raw = reader.opaque(reader.end)
@@ -183,9 +188,9 @@ KINDS: dict[str, Kind] = {
     "name?": Kind(b"", "", opaque, _looked_up),
     "entry-name": Kind(b"", "", lambda name: opaque(name or b""), _within(NAME_BYTES_MAX)),
     "target": Kind(b"", "", opaque, _within(TARGET_BYTES_MAX)),
-    "label": Kind("", "", lambda label: opaque(text(label or "")), _label),
+    "label": Kind("", "", _pack_label, _label),
     "dict": Kind(None, "", dicts.encode, dicts.decode),
-    "xattrs": Kind(None, "", dicts.encode_xattrs, dicts.decode_xattrs),
+    "xattrs": Kind(None, "", dicts.encode, dicts.decode_xattrs),
     "flock": Kind(Flock(LockType.READ), "", pack_flock, unpack_flock),
     "strong": Kind(b"", "", lambda value: opaque(value[:STRONG_BYTES].ljust(STRONG_BYTES, b"\0")), _strong),
 }

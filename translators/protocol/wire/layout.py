@@ -62,19 +62,25 @@ class Layout:
             "    raise unfit(error) from error",
         ]
 
-    def reading(self, scope: Scope) -> list[str]:
+    def reading(self, scope: Scope, unread: Sequence[str] = ()) -> list[str]:
         """The lines that read a message, and put its fields into v0, v1 and so on. ProtocolError if it cannot be read;
-        OSError if a value is not allowed."""
+        OSError if a value is not allowed. `unread`: fields of fixed size that stay bytes."""
         lines = []
         for first, last in self._runs():
             if self.kinds[first].format:
-                scope[f"form{first}"] = self._form(first, last)
-                lines.append("".join(f"v{place}, " for place in range(first, last)) + f"= reader.fixed(form{first})")
+                scope[f"form{first}"] = form = self._form(first, last)
+                values = "".join(f"v{place}, " for place in range(first, last))
+                lines += [
+                    "start = reader.position",
+                    f"if start + {form.size} > reader.end: reader.fixed(form{first})",  # which says what is missing
+                    f"{values}= form{first}.unpack_from(reader.data, start)",
+                    f"reader.position = start + {form.size}",
+                ]
             else:
                 lines.append(f"v{first} = reader")
             for place in range(first, last):
                 scope[f"unpack{place}"] = unpack = self.kinds[place].unpack
-                if unpack is not None:
+                if unpack is not None and self.names[place] not in unread:
                     lines.append(f"v{place} = unpack{place}(v{place})")
         return lines
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from struct import Struct
+from struct import error as StructError
 from zlib import crc32
 
 from volgraph.graph import Entry, ProtocolError
@@ -11,10 +12,13 @@ from . import dicts
 from . import iatt as iatts
 from .kinds import NAME_BYTES_MAX
 from .layout import Kind
-from .xdr import WORD, Reader, opaque
+from .xdr import PADDING, WORD, Reader, opaque
 
 HEAD = Struct(">IQQII")
 """The mark 1 for "one more entry", inode number, offset of the next entry, length of the name, dirent type."""
+USED = Struct(">12xQ4xII")
+"""The offset and the type out of HEAD, and the length that stands before the name."""
+SLASH = ord("/")
 ANOTHER, END = WORD.pack(1), WORD.pack(0)
 UNKNOWN_INO = 1 << 32
 """Part of the inode number of an entry whose gfid is not known. It must not be 0: a C library would skip the entry."""
@@ -39,19 +43,27 @@ def _pack(entries: list[Entry], plus: bool) -> bytes:
 def _unpack(reader: Reader, plus: bool) -> list[Entry]:
     """The entries, with `.` and `..`: the caller needs their offsets to go on behind them."""
     entries: list[Entry] = []
-    while (more := reader.data[reader.position : reader.position + WORD.size]) == ANOTHER:
-        _, _, offset, _, kind = reader.fixed(HEAD)
-        name = reader.opaque(NAME_BYTES_MAX + 1).removesuffix(b"\0")
-        if not name or len(name) > NAME_BYTES_MAX or b"/" in name or b"\0" in name:
-            raise ProtocolError("a listing with an impossible name")
-        if not plus:
-            entries.append(Entry(name, offset, kind))
-            continue
-        iatt = iatts.unpack_known(reader.take(iatts.IATT_BYTES))
-        entries.append(Entry(name, offset, kind, None if iatt is None else iatt.gfid, iatt, dicts.decode(reader)))
-    if more != END:
+    data, at = bytes(reader.data), reader.position
+    try:
+        while data.startswith(ANOTHER, at):
+            offset, kind, length = USED.unpack_from(data, at)
+            at += USED.size + length
+            name, padding = data[at - length : at].removesuffix(b"\0"), PADDING[length & 3]
+            if not 0 < len(name) <= NAME_BYTES_MAX or SLASH in name or 0 in name or not data.startswith(padding, at):
+                raise ProtocolError("a listing with an impossible name")
+            at += len(padding)
+            if not plus:
+                entries.append(Entry(name, offset, kind))
+                continue
+            reader.position = at + iatts.IATT_BYTES
+            iatt = iatts.unpack_known(data[at : reader.position])
+            entries.append(Entry(name, offset, kind, None if iatt is None else iatt.gfid, iatt, dicts.decode(reader)))
+            at = reader.position
+    except StructError:
+        raise ProtocolError("a listing that ends within an entry") from None
+    if not data.startswith(END, at):
         raise ProtocolError("a list whose mark is neither 0 nor 1")
-    reader.position += WORD.size
+    reader.position = at + WORD.size
     return entries
 
 

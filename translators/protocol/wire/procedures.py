@@ -52,10 +52,13 @@ RESULT: Final = Struct(">ii")
 ENOENT_AT_THE_END = errno.ENOENT
 """The op_errno of a read or a listing that has reached the end."""
 
+DONE = "if reader.position != reader.end: reader.done()"
+"""The line behind the last field of a message."""
+
 ERRNO_MAX = 4096
 OPENING = frozenset(("open", "create", "opendir"))
 LOCKING = frozenset(("lk", "inodelk", "finodelk", "entrylk", "fentrylk"))
-BLOCKING = (LockCommand.WAIT, EntryLockCommand.LOCK)
+WAIT, WAIT_FOR_NAME = LockCommand.WAIT, EntryLockCommand.LOCK
 """The commands that wait until the lock is free."""
 
 _OP_RET: dict[type[Any], str] = {
@@ -92,7 +95,10 @@ class Procedure:
 
     def blocks(self, args: Sequence[Any]) -> bool:
         """Does this call wait until another client releases its lock?"""
-        return self._command_at is not None and any(args[self._command_at] is command for command in BLOCKING)
+        if self._command_at is None:
+            return False
+        command = args[self._command_at]
+        return command is WAIT or command is WAIT_FOR_NAME
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
@@ -111,7 +117,7 @@ class Procedure:
         scope: Scope = {"payload": _payload}
         lines, values = self._request.reading(scope), [f"v{place}" for place in range(len(names))]
         if self.data_at is None:
-            lines.append("reader.done()")
+            lines.append(DONE)
         else:
             values.append(f"payload(reader, v{names.index('data.size')})")
         return function("decode_request(reader)", [*lines, f"return [{', '.join(values)}]"], scope)
@@ -162,21 +168,26 @@ class Procedure:
         return self._reads_reply("decode_reply(reader)", "{}")
 
     @cached_property
+    def decode_brief(self) -> Callable[[Reader], Any]:
+        """The same without the attributes of parents, for a caller that wants none. GlusterFS always sends them."""
+        return self._reads_reply("decode_brief(reader)", "{}", [name for name in self._reply.names if "parent" in name])
+
+    @cached_property
     def decode_opened(self) -> Callable[[Reader], tuple[Any, int]]:
         """(reply, number of the fd) of a fop that opens one."""
         return self._reads_reply("decode_opened(reader)", f"{{}}, v{self._reply.names.index('fd')}")
 
-    def _reads_reply(self, head: str, result: str) -> Callable[[Reader], Any]:
+    def _reads_reply(self, head: str, result: str, unread: Sequence[str] = ()) -> Callable[[Reader], Any]:
         names = self._reply.names
-        places = {name: f"v{place}" for place, name in enumerate(names)}
+        places = {name: f"v{place}" for place, name in enumerate(names) if name not in unread}
         places |= {"count": "v0", "data": "data", "end": f"v1 == {ENOENT_AT_THE_END}"}
         fields = ", ".join(places.get(field.name, "None") for field in attrs.fields(self._reply_class))
         scope: Scope = {"Reply": self._reply_class, "failure": _failure, "payload": _payload}
         lines = [
-            f"if reader.left and reader.data[reader.position] & {SIGN}:",
+            f"if reader.position < reader.end and reader.data[reader.position] & {SIGN}:",
             "    raise failure(reader)",
-            *self._reply.reading(scope),
-            "data = payload(reader, v0)" if self.reads else "reader.done()",
+            *self._reply.reading(scope, unread),
+            "data = payload(reader, v0)" if self.reads else DONE,
             "return " + result.format(f"Reply({fields})"),
         ]
         return function(head, lines, scope)

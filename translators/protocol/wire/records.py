@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from volgraph.graph import Buffer, ProtocolError
 
+from .xdr import WORD
+
 LAST = 0x80000000
 LENGTH = 0x7FFFFFFF
 FRAGMENTS_MAX = 64
@@ -36,6 +38,8 @@ class Records:
         position, end = 0, len(data)
         records: list[Buffer] = []
         if self._record is None and not self._mark:
+            if 4 < end <= self.limit and WORD.unpack_from(data)[0] == LAST + end - 4:  # one record, and no more
+                return [bytes(data[4:])]
             position = self._take_whole(data, end, records)
         while position < end:
             if self._wanted:
@@ -65,7 +69,7 @@ class Records:
         """The usual case: take the records that are there from end to end. Returns where the first other one begins."""
         position = 0
         while position + 4 < end:
-            until = position + 4 + (int.from_bytes(data[position : position + 4], "big") ^ LAST)
+            until = position + 4 + (WORD.unpack_from(data, position)[0] ^ LAST)
             if until > end or until - position > self.limit:
                 break
             records.append(bytes(data[position + 4 : until]))

@@ -10,7 +10,7 @@ from volgraph.graph import Call, ProtocolError
 from volgraph.graph.lazy_attrs import define
 
 from .records import mark
-from .xdr import WORD, Reader
+from .xdr import WORD, Reader, opaque
 
 CALL, REPLY = 0, 1
 RPC_VERSION = 2
@@ -87,45 +87,27 @@ def parse_call(reader: Reader) -> CallHeader:
     return CallHeader(xid, program, version, procedure, flavour, credential)
 
 
-@lru_cache(maxsize=1024)
-def _v3_form(groups: int, owner: int) -> tuple[Struct, int]:
-    """The form of a call's head, for a number of groups and a length of the lock owner; and the credential's length."""
-    padding = -owner & 3
-    form = Struct(f">9IiIIIIQI{groups}II{owner}s{padding}xII")
-    return form, V3_HEAD.size + 4 * groups + WORD.size + owner + padding
+FOP_HEAD = Struct(">II16sI")
+"""Record mark, xid, `TO_FOPS`, procedure."""
+TO_FOPS = Struct(">4I").pack(CALL, RPC_VERSION, FOPS_PROGRAM, FOPS_VERSION)
+FOP_MARK = mark(FOP_HEAD.size - WORD.size)
 
 
 def fop_call(xid: int, procedure: int, call: Call, owner: bytes, length: int, brief: bool = False) -> bytes:
     """Record mark and head of a file operation. `length` is the number of bytes in its arguments. `brief`: see
     `BRIEF`."""
-    groups = call.groups
-    if len(groups) + len(owner) > V3_GROUPS_AND_OWNER_MAX:
-        groups = groups[: max(0, V3_GROUPS_AND_OWNER_MAX - len(owner))]
-    form, credential = _v3_form(len(groups), len(owner))
-    seconds, nanoseconds = divmod(call.stamp_ns, SECOND) if call.stamp_ns else (0, 0)
-    return form.pack(
-        mark(form.size - 4 + length),
-        xid,
-        CALL,
-        RPC_VERSION,
-        FOPS_PROGRAM,
-        FOPS_VERSION,
-        procedure,
-        AUTH_V3,
-        credential,
-        call.pid,
-        call.uid,
-        call.gid,
-        call.stamp_flags | BRIEF if brief else call.stamp_flags,
-        nanoseconds,
-        seconds,
-        len(groups),
-        *groups,
-        len(owner),
-        owner,
-        0,
-        0,
-    )
+    flags = call.stamp_flags | BRIEF if brief else call.stamp_flags
+    credential = _credential(call.pid, call.uid, call.gid, flags, call.stamp_ns, owner, *call.groups)
+    return FOP_HEAD.pack(FOP_MARK + len(credential) + length, xid, TO_FOPS, procedure) + credential
+
+
+@lru_cache(maxsize=256)
+def _credential(pid: int, uid: int, gid: int, flags: int, stamp_ns: int, owner: bytes, *groups: int) -> bytes:
+    """With its flavour before it, and the verifier behind it. All messages of a transaction have the same."""
+    groups = groups[: max(0, V3_GROUPS_AND_OWNER_MAX - len(owner))]
+    seconds, nanoseconds = divmod(stamp_ns, SECOND)
+    head = V3_HEAD.pack(pid, uid, gid, flags, nanoseconds, seconds, len(groups))
+    return WORD.pack(AUTH_V3) + opaque(head + _words(len(groups)).pack(*groups) + opaque(owner)) + NO_VERIFIER
 
 
 PID_OWNER = Struct("<i")
@@ -217,7 +199,7 @@ def parse_reply(reader: Reader) -> tuple[int, int, int]:
     """(xid, CALL or REPLY, accept status) of a record from a server. The reader then stands at the result."""
     if reader.data[4 : REPLY_WORDS.size] == ACCEPTED:
         reader.position = REPLY_WORDS.size
-        return int.from_bytes(reader.data[:4], "big"), REPLY, Accept.SUCCESS
+        return WORD.unpack_from(reader.data)[0], REPLY, 0
     if reader.end == DENIED_REPLY.size:
         xid, kind, status, _, _ = reader.fixed(DENIED_REPLY)
         if (kind, status) != (REPLY, DENIED):

@@ -17,6 +17,7 @@ async def lookup_along(afr: ReplicaSet, call: Call, way: Way) -> LookedUp:
     there. Otherwise a copy that has missed a move would lead to the old place.
     """
     known_readable, up = afr.copies.known_readable, afr.copies.up
-    if afr.strict_reads or any(known_readable(place.parent) != up for place in way):
-        return await look_along(afr, call, way)
+    for place in way:
+        if afr.strict_reads or known_readable(place.parent) != up:
+            return await look_along(afr, call, way)
     return await lookup(afr, call, way[-1], way=way)

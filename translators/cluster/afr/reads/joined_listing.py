@@ -79,7 +79,7 @@ class JoinedListing:
         if offset and not self._last_offset:
             self._seen = None
         reply = reply or await self._next(fd, offset, ask)
-        while any(entry.name.startswith(HIDDEN) for entry in reply.entries):
+        while [entry for entry in reply.entries if entry.name.startswith(HIDDEN)]:
             last, hidden = reply.entries[-1].offset, await self._hidden_from(call, fd.gfid)
             reply.entries = [entry for entry in reply.entries if not entry.name.startswith(hidden)]
             if reply.entries or reply.end:
@@ -88,7 +88,7 @@ class JoinedListing:
         if compare is not None:
             await compare(self, reply.entries)
         if self._seen is not None:
-            self._seen.update(entry.name for entry in reply.entries)
+            self._seen.update([entry.name for entry in reply.entries])
         if reply.entries:
             self._last_offset = reply.entries[-1].offset
         if not reply.end or self.afr.strict_reads:  # a heal may remove what only a minority has

@@ -24,7 +24,7 @@ from .listing import GLUSTERFS_OWN
 from .reading import good_copies
 from .strict import certain_attributes, may_be_undone
 from .sure_look import disagree, look_surely
-from .usual_answer import usual_answer
+from .usual_answer import usual_absence, usual_answer
 from .votes import record_lacking, votes_that_count, was_moved_by_hand
 from .without_gfid import give_gfid
 
@@ -74,6 +74,8 @@ async def lookup(
     answer = usual_answer(afr, loc, generation, moment, outcomes, voters)
     if answer is not None:
         return answer
+    if (absence := usual_absence(outcomes, voters)) is not None:
+        raise absence
     told = await _ask_again(afr, call, loc, asked, Told(generation, moment, outcomes), voters, may_wait, bool(way))
     outcomes = told.outcomes
     votes, moved, settled = await _count_votes(afr, call, loc, outcomes, voters, settled)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Collection, Mapping
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Iatt, Loc, LookedUp, Outcome, Xdata
@@ -53,6 +54,14 @@ def usual_answer(
     answer = outcomes[afr.choice.of(good, gfid)].reply
     xdata = without_own(copies.keys, answer.xdata)
     return LookedUp(answer.iatt, answer.postparent, afr.suspects.shown(xdata) if gfid == ROOT_GFID else xdata)
+
+
+def usual_absence(outcomes: Mapping[int, Outcome[LookedUp]], voters: Collection[int]) -> OSError | None:
+    """The error, if all copies that were asked are good for the directory, and none has the name."""
+    for outcome in outcomes.values():
+        if outcome.error is None or outcome.error.errno != errno.ENOENT:
+            return None
+    return outcomes[min(voters)].error if outcomes.keys() == voters else None
 
 
 def _marked(keys: Keys, xdata: Xdata) -> bool:

@@ -1,0 +1,38 @@
+"""A whole way, asked of a brick of GlusterFS: one lookup for each place on it.
+
+Callers that work in one directory at the same time all ask for the same directories above it. They share such a lookup,
+but only while it has not left this process. So no answer is older than a question.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from volgraph.graph import NULL_GFID, Call, Loc, LookedUp, ReplyFuture
+from volgraph.graph.network import Connection
+from volgraph.graph.ways import Way, at_the_end_of
+
+
+class SharedLookups:
+    def __init__(self, lookup: Callable[[Call, Loc], ReplyFuture[LookedUp]]) -> None:
+        self._lookup = lookup
+        self._unsent: dict[tuple[object, ...], ReplyFuture[LookedUp]] = {}
+        """By place and caller: the brick checks the rights of each user."""
+        self._among: object | None = None
+        """The messages with which these will leave. None for a connection that does not tell."""
+
+    def along(self, connection: Connection, call: Call, way: Way) -> ReplyFuture[LookedUp]:
+        """See `Translator.lookup_along`."""
+        among, self._among = self._among, None
+        if among is None or among is not getattr(connection, "held_back", None):
+            self._unsent.clear()
+        connection.hold()
+        coming = []
+        for place in way[:-1]:
+            key = place.parent, place.name, call.uid, call.gid, call.pid, *call.groups
+            if key not in self._unsent:
+                self._unsent[key] = self._lookup(call.with_xdata(None), Loc(NULL_GFID, place.parent, place.name))
+            coming.append(self._unsent[key])
+        coming.append(self._lookup(call, way[-1]))
+        self._among = getattr(connection, "held_back", None)
+        return at_the_end_of(way, coming)
