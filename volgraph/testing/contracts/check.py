@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from difflib import get_close_matches
 
 import anyio
@@ -70,11 +71,21 @@ def check(
             except Exception as error:
                 broken[contract.name] = error
 
-    anyio.run(prove_all, backend=backend)
+    with _same_orders_each_time(backend):
+        anyio.run(prove_all, backend=backend)
     if broken:
         told = [f"{len(broken)} of {len(chosen)} contracts are broken:", *_by_error(broken)]
         raise AssertionError("\n".join([*told, *_reasons(without), *misspelt]))
     return Checked(len(chosen), without, misspelt)
+
+
+def _same_orders_each_time(backend: str) -> AbstractContextManager[None]:
+    """trio runs its tasks in a random order. Without a seed, a broken contract would pass now and then."""
+    if backend != "trio":
+        return nullcontext()
+    from ..time.trio_loop import seeded
+
+    return seeded(0)
 
 
 def _refuse_unknown(without: Mapping[str, str], names: list[str]) -> None:

@@ -25,7 +25,7 @@ R = TypeVar("R")
 
 
 def run_on_trio(main: Callable[[], Coroutine[Any, Any, R]], seed: int, transcript: Transcript) -> R:
-    with _seeded(seed):
+    with seeded(seed):
         simulation = _Simulation(transcript)
         return trio.run(simulation.run, main, clock=simulation, instruments=[simulation])
 
@@ -45,7 +45,7 @@ def call_later(seconds: float, callback: Callable[[], None]) -> None:
 
 
 @contextmanager
-def _seeded(seed: int) -> Iterator[None]:
+def seeded(seed: int) -> Iterator[None]:
     """Seed the generator by which trio shuffles each batch of ready tasks. Afterwards its state and the switch are as
     before."""
     module: Any = trio_run
