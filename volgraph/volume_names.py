@@ -17,7 +17,8 @@ from . import directories
 from .caller import is_mode
 from .directories import DirEntry
 from .errors import StrPath, at_path, retry_stale, retry_stale_pair
-from .paths import as_bytes, as_given
+from .paths import ENCODING, ERRORS, as_bytes, as_given
+from .side_by_side import side_by_side
 from .volume_attributes import VolumeAttributes
 
 NO_OBJECT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
@@ -77,10 +78,10 @@ class VolumeNames(VolumeAttributes):
         """The entries of a directory with their attributes. ENOTDIR. If a part of the directory cannot be read, the
         error comes after the entries that can."""
         above = os.fspath(path)
-        listed = await self._scan(path)
+        listed, folder = await self._scan(path), os.path.join(above, above[:0])
         for name, found in listed.entries:
-            own = as_given(path, name)
-            yield DirEntry(own, os.path.join(above, own), found)
+            own = name if isinstance(above, bytes) else name.decode(ENCODING, ERRORS)
+            yield DirEntry(own, folder + own, found)
         if listed.error is not None:
             raise at_path(self._caller.explained(listed.error), self._caller.named(path))
 
@@ -247,7 +248,11 @@ class VolumeNames(VolumeAttributes):
             raise at_path(fail(errno.ENOTDIR), self._caller.named(path))
         top = "/" if st.st_ino == ROOT_GFID.ino else os.fsdecode(path)  # a path such as `/a/..` means the root too
         async for above, _, others in self.walk(top, topdown=False):
-            for name in others:
-                await self.unlink(os.path.join(above, name))
+            files = [os.path.join(above, name) for name in others]
+            if self._caller.waits_for_others:
+                await side_by_side(self.unlink, files)
+            else:
+                for file in files:
+                    await self.unlink(file)
             if above.strip("/"):
                 await self.rmdir(above)

@@ -6,6 +6,9 @@ within the tree, holes, fifos, sockets and devices. If root copies, it keeps own
 A file may break off half-way. If the copy made the file, the copy removes it, because half a file looks whole under its
 name. A file that was there before stays incomplete, and the error says so. It is not touched if the new contents are
 known not to fit (see `room`).
+
+If a side is remote, the new small files of a directory are copied side by side. A file that replaces another is always
+copied alone: otherwise other files could take the room that was found for it.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ import attrs
 
 from volgraph.graph.lazy_attrs import define, frozen
 
+from ..side_by_side import side_by_side
 from .room import bytes_in
 from .trees import CLEAN_UP_SECONDS, Identity, Reader, Tree, Writer, identity_of
 
@@ -36,6 +40,9 @@ IN_A_BRICK = "Is a brick of the volume, or lies in one"
 
 PROGRESS_BYTES = 16 << 20
 """`progress` is called after each so many bytes of a long file."""
+
+SMALL_BYTES_MAX = 16 << 20
+"""Longer files are copied one after the other: a disk that turns reads and writes them faster so."""
 
 COMPARED_BYTES = 1 << 17
 
@@ -76,6 +83,13 @@ class _Item:
     """The path that the caller named. Only there a symlink may be followed."""
     filled: bool = False
     """A directory whose contents are copied. Only its own attributes are missing."""
+    only_new: bool = False
+    """A file that is copied beside others. It must not replace one."""
+
+    @property
+    def is_small_file(self) -> bool:
+        """Not one with several names: the later ones are links to the copy of the first."""
+        return mode_bits.S_ISREG(self.st.st_mode) and self.st.st_size <= SMALL_BYTES_MAX and self.st.st_nlink == 1
 
 
 @define(eq=False)
@@ -114,11 +128,19 @@ class Copy:
         while todo:
             item = todo.pop()
             try:
-                await self._one(item, todo)
+                await (self._several(item, todo) if item.only_new else self._one(item, todo))
             except BaseException:  # an error, or a cancellation
                 await self._finish_begun([*todo, item])
                 raise
         return self.count
+
+    async def _several(self, first: _Item, todo: list[_Item]) -> None:
+        """Copy the small files of one directory side by side. Those whose names are taken go back on `todo`."""
+        files, taken = [first], list[_Item]()
+        while todo[-1].only_new:
+            files.append(todo.pop())
+        await side_by_side(lambda item: self._one(item, taken), files)
+        todo += sorted(taken, key=lambda each: each.here, reverse=True)
 
     async def _one(self, item: _Item, todo: list[_Item]) -> None:
         try:
@@ -129,6 +151,9 @@ class Copy:
             else:
                 await self._other(item)
         except OSError as error:
+            if item.only_new and error.errno == errno.EEXIST:
+                todo.append(attrs.evolve(item, only_new=False))
+                return
             self.count.failed += 1
             if self.on_error is None:
                 raise
@@ -176,7 +201,9 @@ class Copy:
                 if self.choose is None or self.choose(here):
                     found.append(_Item(here, os.path.join(item.there, name), st))
         finally:  # also if only a part of the directory can be read
-            todo += sorted(found, key=lambda each: each.here, reverse=True)
+            if self.source.is_remote or self.target.is_remote:
+                found = [attrs.evolve(each, only_new=each.is_small_file) for each in found]
+            todo += sorted(found, key=lambda each: (not each.only_new, each.here), reverse=True)
 
     async def _other(self, item: _Item) -> None:
         st, mode = item.st, item.st.st_mode
@@ -275,7 +302,8 @@ class Copy:
         st = item.st
         begun: list[Identity | None] = []
         try:
-            async with self.target.writing(item.there, item.is_top, begun.append, bytes_in(st)) as writer:
+            writing = self.target.writing(item.there, item.is_top, begun.append, bytes_in(st), item.only_new)
+            async with writing as writer:
                 size = None
                 if st.st_blocks * 512 < st.st_size:
                     size = await self._with_holes(item, reader, writer)

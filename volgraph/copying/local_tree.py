@@ -92,6 +92,10 @@ class LocalTree:
     def bricks(self) -> frozenset[Identity]:
         return frozenset()
 
+    @property
+    def is_remote(self) -> bool:
+        return False
+
     async def stat(self, path: str, follow: bool) -> os.stat_result:
         return os.stat(path, follow_symlinks=follow)
 
@@ -116,13 +120,17 @@ class LocalTree:
             yield LocalReader(path, fd, st.st_size)
 
     @asynccontextmanager
-    async def writing(self, path: str, follow: bool, begun: Begun, needs: int = 0) -> AsyncIterator[LocalWriter]:
+    async def writing(
+        self, path: str, follow: bool, begun: Begun, needs: int = 0, only_new: bool = False
+    ) -> AsyncIterator[LocalWriter]:
         with ExitStack() as stack:
             made: Identity | None = None
             try:
                 fd = stack.enter_context(opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, follow))
                 made = identity_of(os.fstat(fd))
             except FileExistsError:
+                if only_new:
+                    raise
                 require_room(path, follow, needs)
                 fd = stack.enter_context(opened(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, follow))
             begun(made)

@@ -88,6 +88,10 @@ class VolumeTree:
                 found.add(identity_of(os.stat(directory)))
         return frozenset(found)
 
+    @property
+    def is_remote(self) -> bool:
+        return self.volume._caller.waits_for_others
+
     async def stat(self, path: str, follow: bool) -> os.stat_result:
         return await self.volume.stat(path, follow_symlinks=follow)
 
@@ -121,10 +125,12 @@ class VolumeTree:
             raise OSError(errno.ENODATA, f"{top.name} has only the name of this file: other copies hold its bytes")
 
     @asynccontextmanager
-    async def writing(self, path: str, follow: bool, begun: Begun, needs: int = 0) -> AsyncIterator[VolumeWriter]:
+    async def writing(
+        self, path: str, follow: bool, begun: Begun, needs: int = 0, only_new: bool = False
+    ) -> AsyncIterator[VolumeWriter]:
         """A create that has reached a copy cannot be called back. So it runs to its end, even if the caller is
         cancelled: else an empty file would stay, and look whole."""
-        opening = self.volume.graph.tasks.start(self._made_or_emptied(path, follow, needs))
+        opening = self.volume.graph.tasks.start(self._made_or_emptied(path, follow, needs, only_new))
         try:
             file, made = await opening
         except BaseException as error:
@@ -138,11 +144,15 @@ class VolumeTree:
         async with file:
             yield VolumeWriter(file)
 
-    async def _made_or_emptied(self, path: str, follow: bool, needs: int) -> tuple[File, Identity | None]:
+    async def _made_or_emptied(
+        self, path: str, follow: bool, needs: int, only_new: bool
+    ) -> tuple[File, Identity | None]:
         try:
             file = await self.volume._open(path, NEW, PRIVATE, follow)
             return file, (0, file._fd.gfid.ino)
         except FileExistsError:
+            if only_new:
+                raise
             await self.require_room(path, follow, needs)
             return await self.volume._open(path, WRITE, PRIVATE, follow), None
 

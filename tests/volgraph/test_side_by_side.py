@@ -1,0 +1,124 @@
+"""Trees of a far volume are copied and removed many files at a time. In virtual time: a round takes a second."""
+
+import errno
+from contextlib import asynccontextmanager
+
+import anyio
+import pytest
+
+import volgraph
+from tests.translators.protocol.distance import FarHosts
+from tests.translators.protocol.test_rounds import rounds
+from volgraph import side_by_side, testing
+from volgraph.graph import Graph, Translator, fail
+from volgraph.translators import Client, Memory, Server
+
+FILES = {f"{number:02}": b"%d" % number * 100 for number in range(48)}
+
+
+class Watching(Translator):
+    """Counts the files that are written at the same time, and has no room for one of them."""
+
+    refused = b""
+    most = 0
+    writing = frozenset()
+
+    def writev(self, call, fd, data, offset, flags=0):
+        self.writing |= {fd}
+        self.most = max(self.most, len(self.writing))
+        if bytes(data) == self.refused:
+            raise fail(errno.ENOSPC)
+        return self.child.writev(call, fd, data, offset, flags)
+
+    def flush(self, call, fd):
+        self.writing -= {fd}
+        return self.child.flush(call, fd)
+
+
+@asynccontextmanager
+async def far():
+    brick, there, here = Watching("brick", [Memory("disk")]), testing.simulated(1), testing.simulated(2)
+    there.network = here.network = FarHosts()
+    client = Client("far", remote_host="far", remote_port=1, remote_subvolume="brick")
+    server = Server("server", [brick], listen_port=1, auth={"brick": "*"})
+    async with Graph(server, there), volgraph.open(client, seams=here, wait=100) as vol:
+        yield vol, brick
+
+
+@pytest.fixture
+def tree(tmp_path):
+    (tmp_path / "tree").mkdir()
+    for name, contents in FILES.items():
+        (tmp_path / "tree" / name).write_bytes(contents)
+    return tmp_path / "tree"
+
+
+async def copied(vol):
+    return {name: await vol.read_bytes(f"/tree/{name}") for name in await vol.listdir("/tree")}
+
+
+def test_the_waits_overlap(tree):
+    async def main():
+        async with far() as (vol, brick):
+            assert await rounds(vol.copy_in(tree, "/tree")) < len(FILES)
+            assert brick.most == side_by_side.AT_ONCE
+            assert await rounds(vol.copy_out("/tree", tree.parent / "back")) < len(FILES)
+            assert await rounds(vol.rmtree("/tree")) < len(FILES)
+            assert await vol.listdir("/") == []
+
+    testing.run(main, seed=0)
+    assert {file.name: file.read_bytes() for file in (tree.parent / "back").iterdir()} == FILES
+
+
+def test_files_are_replaced_one_after_the_other(tree):
+    async def main():
+        async with far() as (vol, brick):
+            await vol.mkdir("/tree")
+            for name in FILES:
+                await vol.write_bytes(f"/tree/{name}", b"old")
+            count = await vol.copy_in(tree, "/tree")
+            assert (count.files, count.failed, brick.most) == (len(FILES), 0, 1)
+            assert await copied(vol) == FILES
+
+    testing.run(main, seed=0)
+
+
+def test_after_an_error_the_begun_files_are_finished_and_no_more_begin(tree):
+    async def main():
+        async with far() as (vol, brick):
+            brick.refused = FILES["03"]
+            with pytest.raises(OSError, match=r"No space left.*03"):
+                await vol.copy_in(tree, "/tree")
+            found = await copied(vol)
+            assert found.items() <= FILES.items()
+            assert "15" in found
+            assert found.keys().isdisjoint(("03", "47"))
+
+    testing.run(main, seed=0)
+
+
+@pytest.mark.parametrize("seconds", range(4, 16))
+def test_a_cancelled_copy_leaves_only_whole_files(tree, seconds):
+    async def main():
+        async with far() as (vol, _):
+            await vol.mkdir("/tree")
+            with anyio.move_on_after(seconds + 0.25):
+                await vol.copy_in(tree, "/tree")
+            assert (await copied(vol)).items() < FILES.items()
+
+    testing.run(main, seed=0)
+
+
+def test_the_first_error_has_the_notes_of_all():
+    async def work(name):
+        await anyio.sleep(len(name))
+        error = fail(errno.ENOTCONN, name)
+        error.add_note(f"{name} is left incomplete")
+        raise error
+
+    async def main():
+        with pytest.raises(OSError, match="'a'") as raised:
+            await side_by_side.side_by_side(work, ["a", "bb"])
+        assert raised.value.__notes__ == ["a is left incomplete", "bb is left incomplete"]
+
+    testing.run(main, seed=0)
