@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from sys import getrefcount
+
 from volgraph.graph import Buffer, ProtocolError
 
 from .xdr import WORD
@@ -11,18 +13,25 @@ LENGTH = 0x7FFFFFFF
 FRAGMENTS_MAX = 64
 RECORD_BYTES_MAX = 16 * 1024 * 1024 + 64 * 1024
 """Room for a write of 16 MiB. Clients of GlusterFS send 1 MiB, and more only if an application writes more at once."""
+REUSED_MIN, REUSED_MAX = 128 << 10, 2 << 20
+"""The buffer of a record of such a length serves the next one, if no caller holds it any more. Otherwise the C library
+may give it back to the system each time, and a long read then takes three times as long."""
 
 
 class Records:
     """The records of one stream. It takes memory only for bytes that have arrived: a peer may announce a long record
     and send none of it."""
 
-    __slots__ = ("_fragments", "_last", "_mark", "_record", "_wanted", "limit")
+    __slots__ = ("_fragments", "_last", "_length", "_mark", "_record", "_spare", "_unheld", "_wanted", "limit")
 
     def __init__(self, limit: int = RECORD_BYTES_MAX) -> None:
         self.limit = limit
         self._mark = b""
         self._record: bytearray | None = None
+        self._length = 0
+        """How much of `_record` is filled."""
+        self._spare = bytearray()
+        self._unheld = getrefcount(self._spare)
         self._wanted = 0
         self._last = False
         self._fragments = 0
@@ -58,10 +67,12 @@ class Records:
                     self._wanted = self._fragments = 0
                     continue
                 if self._record is None:
-                    self._record = bytearray()
+                    self._record = self._buffer()
             if not self._wanted and self._last and self._record is not None:
-                records.append(memoryview(self._record))
-                self._record = None
+                records.append(memoryview(self._record)[: self._length])
+                if REUSED_MIN <= len(self._record) <= REUSED_MAX:
+                    self._spare = self._record
+                self._record, self._length = None, 0
                 self._fragments = 0
         return records
 
@@ -81,16 +92,28 @@ class Records:
         self._last = bool(mark & LAST)
         self._wanted = mark & LENGTH
         self._fragments += 1
-        total = self._wanted + (len(self._record) if self._record is not None else 0)
+        total = self._wanted + self._length
         if total > self.limit:
             raise ProtocolError(f"a record of {total} bytes; {self.limit} at most")
         if self._fragments > FRAGMENTS_MAX:
             raise ProtocolError(f"a record in more than {FRAGMENTS_MAX} fragments")
 
+    def _buffer(self) -> bytearray:
+        """For the record that begins. A short one gets no long buffer: callers may keep many of them."""
+        if getrefcount(self._spare) != self._unheld or self._wanted < len(self._spare) // 2:
+            return bytearray()
+        spare, self._spare = self._spare, bytearray()
+        return spare
+
     def _fill(self, data: Buffer, position: int, end: int) -> int:
         assert self._record is not None
         until = min(end, position + self._wanted)
-        self._record += memoryview(data)[position:until]
+        start, self._length = self._length, self._length + until - position
+        if self._length <= len(self._record):
+            memoryview(self._record)[start : self._length] = memoryview(data)[position:until]
+        else:
+            del self._record[start:]
+            self._record += memoryview(data)[position:until]
         self._wanted -= until - position
         return until
 

@@ -1,0 +1,30 @@
+"""The buffer of a long record serves the next one, but never while a caller holds it."""
+
+import random
+
+from volgraph.translators.protocol.wire.records import REUSED_MAX, REUSED_MIN, Records, mark
+
+
+def received(records, body, piece=50_000):
+    stream = mark(len(body)).to_bytes(4, "big") + body
+    (record,) = [each for at in range(0, len(stream), piece) for each in records.feed(stream[at : at + piece])]
+    return record
+
+
+def test_each_record_keeps_its_own_bytes():
+    chance, records, kept = random.Random(1), Records(), []
+    for _ in range(100):
+        body = chance.randbytes(chance.choice((10, REUSED_MIN, 200_000, 300_000, REUSED_MAX)) + chance.randrange(9))
+        record = received(records, body)
+        assert bytes(record) == body
+        if chance.random() < 0.3:
+            kept.append((record[4:], body[4:]))
+        del record
+    assert all(bytes(part) == body for part, body in kept)
+
+
+def test_a_free_buffer_is_used_again_but_not_for_a_short_record():
+    records = Records()
+    received(records, bytes(1_000_000))
+    assert len(received(records, bytes(60_000)).obj) == 60_000
+    assert len(received(records, bytes(900_000)).obj) == 1_000_000
