@@ -17,6 +17,7 @@ RELIES_ON: Mapping[str, Collection[str]] = {
     "whole_files": FOPS_ON_FILES,
     "gives_back_fds": ("create", "open", "opendir", "relay"),
     "refuses_others": ("lookup", "rename"),
+    "locks_at_once": ("inodelk", "finodelk"),
     "waits_in_any_task": FOPS,
 }
 """By each attribute of `Translator` that offers a shortcut, the methods that its author has to know."""

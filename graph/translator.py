@@ -287,6 +287,12 @@ class Translator(Fops):
 
     # --- what a node can tell at once --------------------------------------------------------------------------------
 
+    @property
+    def locks_at_once(self) -> bool:
+        """True if only this graph can hold locks here, and a lock that is free is granted within the call. A mirror
+        then need not lock a file before another part of it wants that lock."""
+        return False
+
     def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
         """What a lookup of `path` would find at this moment, if the node can tell without waiting and without doubt:
         the attributes of the object, or `NO_OBJECT` if the name is free. None: it cannot, and the caller looks up.

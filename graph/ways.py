@@ -36,7 +36,7 @@ def look_along(node: Node, call: Call, way: Way) -> Awaitable[LookedUp]:
     *above, last = way
     if not above:
         return node.lookup(call, last)
-    found = node.glance(call, above[-1], b"/".join(place.name for place in above))
+    found = node.glance(call, above[-1], b"/".join([place.name for place in above]))
     if found is not None and found.gfid == last.parent:
         return node.lookup(call, last)
     plain = call.with_xdata(None)

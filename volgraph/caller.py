@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import warnings
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from threading import get_ident
 from typing import TYPE_CHECKING, ParamSpec, TypeVar
 from weakref import ref
@@ -18,6 +20,7 @@ import attrs
 
 from volgraph.graph import Call, Fd, Graph, ReadyReply, ReplyFuture, State, Translator, Xdata, started
 from volgraph.graph.errors import CopiesDiffer, with_errno
+from volgraph.graph.futures import running_loop
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.seams import monotonic_here
 
@@ -64,7 +67,7 @@ class Caller:
     call: Call = attrs.field(init=False)
     waits_for_others: bool = attrs.field(init=False)
     """Another process answers some of the fops, and each answer takes its time."""
-    _waits_always: bool = attrs.field(init=False)
+    waits_always: bool = attrs.field(init=False)
     """Other processes answer all of them. Then other tasks run while a fop waits."""
     files: dict[Fd, ref[File]] = attrs.field(init=False, factory=dict)
     """The open files. Python calls `forget` if it collects one of them."""
@@ -73,6 +76,8 @@ class Caller:
     _fops: int = attrs.field(init=False, default=0)
     _yield_at: float = attrs.field(init=False, default=0.0)
     _now: Callable[[], float] = attrs.field(init=False)
+    _checkpoint: Callable[[], Awaitable[None]] = attrs.field(init=False)
+    """Lets other tasks run. anyio would find out each time which loop this is."""
     _ended: str = attrs.field(init=False, default="")
     _thread: int = attrs.field(init=False, factory=get_ident)
     """The thread of the event loop."""
@@ -80,8 +85,9 @@ class Caller:
     def __attrs_post_init__(self) -> None:
         random = self.graph.seams.random
         self._now = monotonic_here(self.graph.seams.clock)
+        self._checkpoint = anyio.lowlevel.checkpoint if running_loop() is None else partial(asyncio.sleep, 0)
         self.waits_for_others = any(node.remote for node in self.graph.nodes)
-        self._waits_always = all(node.remote or node.below for node in self.graph.nodes)
+        self.waits_always = all(node.remote or node.below for node in self.graph.nodes)
         self.client = f"volume-{random.getrandbits(64):016x}"
         self.call = Call(os.geteuid(), os.getegid(), tuple(os.getgroups()), os.getpid(), self.new_owner(), self.client)
         self.call.attributes = False  # no method here reads those from before and after a change
@@ -142,15 +148,15 @@ class Caller:
         self._fops += 1
         if self._fops >= FOPS_BEFORE_YIELD or get_ident() != self._thread:
             return True
-        return not self._waits_always and self._now() > self._yield_at
+        return not self.waits_always and self._now() > self._yield_at
 
     async def yield_now(self) -> None:
         if self._ended:
             raise OSError(errno.ENOTCONN, self._ended)
         if get_ident() != self._thread:  # its answer would wake a task of the wrong loop, or none
             raise OSError(errno.EDEADLK, OTHER_LOOP)
-        await anyio.lowlevel.checkpoint()
-        if self.top.state is State.DOWN:
+        await self._checkpoint()
+        if self.graph.top.state is State.DOWN:
             await self.look_for_disks()
         self._fops, self._yield_at = 0, self._now() + SECONDS_BEFORE_YIELD
 

@@ -69,7 +69,7 @@ def as_bytes(path: StrPath) -> bytes:
     raw = os.fsencode(path)
     if not raw:
         raise fail(errno.ENOENT)
-    if b"\0" in raw:
+    if 0 in raw:
         raise ValueError("embedded null byte")
     return raw
 
@@ -158,7 +158,7 @@ class Paths:
 
     def _told(self, raw: bytes, follow: bool) -> Place | None:
         """What a path names, if the volume can tell it at once, and it is no symlink to be followed."""
-        path = plain(raw)
+        path = b"" if self.caller.waits_always else plain(raw)
         place = self._glance(path) if path else None
         if place is None or (follow and place.is_symlink):
             return None
@@ -177,8 +177,9 @@ class Paths:
     async def _walk(self, raw: bytes, follow: bool, file: bool) -> Place:
         """As `place`, one component after the other."""
         path = plain(raw) if self.caller.waits_for_others else b""
-        directories, found = await self._along_remembered(path) if b"/" in path else ([], None)
-        if found is not None and len(directories) == path.count(b"/") and not (follow and found.is_symlink):
+        depth = path.count(b"/")
+        directories, found = await self._along_remembered(path) if depth else ([], None)
+        if found is not None and len(directories) == depth and not (follow and found.is_symlink):
             return found
         todo = deque(steps(raw, slash=file))
         trail = [ROOT_LOC, *directories]

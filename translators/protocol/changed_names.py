@@ -56,10 +56,12 @@ class AnnouncedNames:
         Bricks take a record from the system alone, but replication counts as the user who makes the change. So such a
         call becomes the system's. It changes nothing but replication's counters, which every user may change.
         """
+        name = call.asked(CHANGED_NAME)
+        if name is None and not self._names:
+            return call
         if kind != XattropKind.ADD_ARRAY or not values or not all(key.startswith(AFR) for key in values):
             return call
         change = target.gfid, call.lk_owner
-        name = call.asked(CHANGED_NAME)
         if isinstance(name, str) and len(self._names) < CHANGES_MAX:
             self._names.setdefault(change, []).append(text(name))
         counts = {key: COUNTERS.unpack(value) for key, value in values.items() if len(value) == COUNTERS.size}

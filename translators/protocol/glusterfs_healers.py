@@ -71,7 +71,7 @@ def blames(key: str, value: bytes) -> bool:
 
 
 def _blame_all_names(key: str, value: bytes) -> bytes:
-    if not blames(key, value):
+    if not any(value) or not blames(key, value):
         return value
     data, metadata, entry = COUNTERS.unpack(value)
     return value if data or entry <= 0 else COUNTERS.pack(entry, metadata, entry)

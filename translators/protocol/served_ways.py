@@ -17,5 +17,6 @@ def served_along(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitab
         return None
     if not isinstance(way, bytes):
         raise ProtocolError("a way that is no bytes")
-    call.xdata = {key: value for key, value in (call.xdata or {}).items() if key != WAY_KEY}
+    call.xdata = xdata = dict(call.xdata or {})
+    del xdata[WAY_KEY]
     return volume.lookup_along(call, decode_way(way, args[0]))

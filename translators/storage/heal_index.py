@@ -76,4 +76,8 @@ def counts(value: bytes) -> bool:
 
 def marked(xattrs: Mapping[str, bytes]) -> set[str]:
     """The indexes that must list an object with these xattrs."""
-    return {index for key, value in xattrs.items() if counts(value) and (index := index_of(key)) is not None}
+    indexes = set()
+    for key, value in xattrs.items():
+        if (index := index_of(key)) is not None and counts(value):
+            indexes.add(index)
+    return indexes

@@ -9,8 +9,7 @@ from __future__ import annotations
 import errno
 from abc import ABC, abstractmethod
 from bisect import bisect_right
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Collection, Iterable, Mapping
 from functools import cached_property
 from itertools import islice
 from typing import TypeAlias
@@ -88,6 +87,10 @@ class MissedRecord(ABC):
     def directories(self) -> list[Gfid]:
         """The directories of which names are on record."""
 
+    def _has_any(self, gfid: Gfid) -> bool:
+        """False if it is known at once that nothing is on record of this object."""
+        return True
+
     @abstractmethod
     def _names(self, gfid: Gfid) -> Iterable[bytes]: ...
 
@@ -163,7 +166,7 @@ class MissedRecord(ABC):
         for entry in missed:
             if not _is_sound(entry):
                 continue
-            with _if_there_is_room():
+            with _IfThereIsRoom():
                 if entry.name:
                     self._note_named(entry.copy, entry.stood)
                 parts = self._parts(gfid, entry.name)
@@ -186,6 +189,8 @@ class MissedRecord(ABC):
     def drop_leftovers(self, gfid: Gfid, stored: Mapping[str, bytes], wanted: Mapping[str, bytes]) -> None:
         """Called before counters change from `stored` to `wanted`. When the blame of a copy begins or ends, its old
         entries go. They are of an earlier time, and would be taken for changes that it misses from now on."""
+        if not self._has_any(gfid):
+            return
         copies = [
             copy_tag(key)
             for key, value in wanted.items()
@@ -194,7 +199,7 @@ class MissedRecord(ABC):
         if copies and XATTROP not in marked(stored):
             copies = [EVERY_COPY]
         for copy in copies:
-            with _if_there_is_room():
+            with _IfThereIsRoom():
                 self.forget(gfid, copy)
 
     def forget(self, gfid: Gfid, copy: str = EVERY_COPY, most: int | None = None) -> bool:
@@ -225,7 +230,7 @@ class MissedRecord(ABC):
         file would come back from there."""
         if last is not None and not last.is_dir and (copies := self._under_old_name(gfid)):
             known, now = self._parts(gfid, b""), Stood.of(last)
-            with _if_there_is_room():
+            with _IfThereIsRoom():
                 self._replace(gfid, b"", known, {copy: _either(known.get(copy, now), now) for copy in copies})
         else:
             self._drop(gfid, b"")
@@ -308,10 +313,11 @@ def _is_sound(entry: Missed) -> bool:
     return is_copy_tag(entry.copy)
 
 
-@contextmanager
-def _if_there_is_room() -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        if error.errno not in NO_ROOM:
-            raise
+class _IfThereIsRoom:
+    """Ignores the errors of `NO_ROOM`."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        return isinstance(error, OSError) and error.errno in NO_ROOM

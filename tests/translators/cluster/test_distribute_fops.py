@@ -3,7 +3,10 @@ file."""
 
 import errno
 import stat
+from functools import partial
+from random import Random
 
+import anyio
 import pytest
 
 from tests.translators.cluster.distribute_bench import Bench, breaches, distributed
@@ -258,7 +261,7 @@ async def test_a_listing_of_bricks_that_keep_to_its_size_has_all_names() -> None
         assert sorted(entry.name for entry in listed) == sorted(names)
 
 
-@pytest.mark.parametrize(("page_bytes", "as_told"), [(4096, [3, 3, 3, 3]), (110, [3, 3, 3, 5]), (30, [3, 5, 5, 5])])
+@pytest.mark.parametrize(("page_bytes", "as_told"), [(4096, [3, 3, 3, 3]), (30, [3, 5, 5, 5])])
 async def test_each_part_of_a_listing_tells_the_attributes_of_now(page_bytes: int, as_told: list[int]) -> None:
     """Also of a file that is not where its name is hashed to: it is met early and told last. Names that have room in
     one page are told together, of however many children."""
@@ -358,3 +361,17 @@ async def test_new_files_keep_away_from_a_child_that_is_nearly_full() -> None:
             await bench.write(f"d/{number}", b"")
             assert 1 not in bench.on(f"d/{number}")
         assert not breaches(disks)
+
+
+async def test_no_unlock_is_left_to_send_when_a_change_is_answered() -> None:
+    """The caller may stop its event loop then, and wait for another client that needs the locks."""
+    async with distributed() as bench:
+        old, new = next(await bench.names_for(0)), next(await bench.names_for(1))
+        await bench.write(old, b"x")
+        for gate in bench.gates:
+            gate.dither = Random(1)
+        for change in (partial(bench.rename, old, new), partial(bench.unlink, new), partial(bench.mkdir, old)):
+            await change()
+            bench.plan.seen.clear()
+            await anyio.wait_all_tasks_blocked()
+            assert bench.plan.seen == []

@@ -17,6 +17,7 @@ changes: how a change reaches all copies
     names                names: the changes of one directory share a transaction, where they may
     attributes           attributes: each change has its own transaction
     transaction          lock, pre-op, changes, post-op, unlock
+    unlocked             on local bricks the lock of a file is put off until a healer wants it
     one_message          lock and pre-op leave together, and so do post-op and unlock
     change               one change in it: wind the fop, and judge the answers
     plain_reply          the same for names, where nothing is to be judged

@@ -43,6 +43,7 @@ from volgraph.graph import (
     XattropKind,
     Xattrs,
 )
+from volgraph.graph.answers import answers_of, replies_at_once
 from volgraph.graph.errors import CopiesDiffer
 from volgraph.graph.keys import SUSPECT_KEY
 from volgraph.graph.missed import MISSED_KEY, expecting
@@ -319,10 +320,18 @@ class Afr(Assembly):
         await self.files.followed(fd)
         await self.transactions.close_before_flush(fd.gfid)
         self.application_locks.flushed(call, fd)
-        outcomes = await self.laggards.fan_out(Translator.flush, call, fd)
-        await self.transactions.close(fd.gfid)
-        await self.transactions.arrived()
-        reply = self.copies.quorum_reply(outcomes)
+        reply: Acknowledged
+        children = self.copies.children_up()
+        replies = replies_at_once(children, "flush", (call, fd))
+        if type(replies) is list and self.copies.quorum.met(self.copies.up):
+            outcomes, reply = None, replies[0]
+        else:
+            outcomes = await self.laggards.gather(answers_of(children, replies), frozenset(self.copies.up))
+        if self.finishing or self.transactions.is_open(fd.gfid):
+            await self.transactions.close(fd.gfid)
+            await self.transactions.arrived()
+        if outcomes is not None:
+            reply = self.copies.quorum_reply(outcomes)
         self.transactions.raise_unsaved(fd.gfid)
         self.files.refuse_lost(fd)
         return reply

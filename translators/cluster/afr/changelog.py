@@ -31,6 +31,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Collection, Mapping, Sequence
 from enum import IntEnum
+from operator import sub
 
 import attrs
 
@@ -282,7 +283,7 @@ class Record:
 
     def dirty_marks(self, keys: Keys) -> dict[str, Counters]:
         """The changes that have begun, by the key under which they stand."""
-        data, metadata, entry = (total - own for total, own in zip(self.dirty, self.own_dirty, strict=True))
+        data, metadata, entry = map(sub, self.dirty, self.own_dirty)
         return {keys.dirty: (data, metadata, entry), keys.own_dirty: self.own_dirty}
 
     def marks(self, keys: Keys) -> dict[str, Counters]:

@@ -193,6 +193,8 @@ class Copies:
     # --- the children ------------------------------------------------------------------------------------------------
 
     def children_up(self) -> list[Translator]:
+        if len(self.up) == len(self.children):
+            return [*self.children]
         return [self.children[child] for child in sorted(self.up)]
 
     def first_up(self) -> Translator:

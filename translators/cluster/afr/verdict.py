@@ -323,6 +323,8 @@ def certain(
 
 def conflict(iatts: Collection[Iatt]) -> str:
     """Why these cannot be copies of one object; "" if they can."""
+    if len(iatts) < 2:
+        return ""
     if len({iatt.gfid for iatt in iatts}) > 1:
         return "the copies have different gfids"
     if len({iatt.kind for iatt in iatts}) > 1:

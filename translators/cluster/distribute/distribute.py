@@ -339,7 +339,10 @@ class Distribute(Translator):
         return await source.copy_file_range(call, fd_in, offset_in, fd_out, offset_out, length, flags)
 
     async def flush(self, call: Call, fd: Fd) -> Acknowledged:
-        return reply_of_all(await fan_out(places_of_fd(self.dht, fd), Translator.flush, call, fd))
+        places = places_of_fd(self.dht, fd)
+        if len(places) == 1:  # this needs no task
+            return await places[0].flush(call, fd)
+        return reply_of_all(await fan_out(places, Translator.flush, call, fd))
 
     def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Changed]:
         return self._write(call, fd, lambda child, call: child.fsync(call, fd, datasync))

@@ -25,6 +25,8 @@ from . import iatt as iatts
 from .layout import Kind
 from .xdr import Reader, from_text, opaque, text
 
+SLASH = ord("/")
+"""Python finds a number in bytes several times as fast as other bytes."""
 NAME_BYTES_MAX = 255
 TARGET_BYTES_MAX = 4096
 LABEL_BYTES_MAX = 4096
@@ -36,9 +38,9 @@ def checked_name(name: bytes) -> bytes:
     """Check a name that a peer has sent. EPERM for a slash, as in GlusterFS; ENAMETOOLONG EINVAL."""
     if len(name) > NAME_BYTES_MAX:
         raise fail(errno.ENAMETOOLONG)
-    if b"/" in name:
+    if SLASH in name:
         raise fail(errno.EPERM)
-    if not name or b"\0" in name or name in (b".", b".."):
+    if not name or 0 in name or name in (b".", b".."):
         raise fail(errno.EINVAL)
     return name
 
@@ -73,7 +75,7 @@ def _label(reader: Reader) -> str:
     raw = reader.opaque(reader.end)
     if len(raw) > LABEL_BYTES_MAX:
         raise fail(errno.ENAMETOOLONG)
-    if b"\0" in raw:
+    if 0 in raw:
         raise fail(errno.EINVAL)
     return from_text(raw)
 

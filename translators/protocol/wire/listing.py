@@ -10,7 +10,7 @@ from volgraph.graph import Entry, ProtocolError
 
 from . import dicts
 from . import iatt as iatts
-from .kinds import NAME_BYTES_MAX
+from .kinds import NAME_BYTES_MAX, SLASH
 from .layout import Kind
 from .xdr import PADDING, WORD, Reader, opaque
 
@@ -18,7 +18,6 @@ HEAD = Struct(">IQQII")
 """The mark 1 for "one more entry", inode number, offset of the next entry, length of the name, dirent type."""
 USED = Struct(">12xQ4xII")
 """The offset and the type out of HEAD, and the length that stands before the name."""
-SLASH = ord("/")
 ANOTHER, END = WORD.pack(1), WORD.pack(0)
 UNKNOWN_INO = 1 << 32
 """Part of the inode number of an entry whose gfid is not known. It must not be 0: a C library would skip the entry."""

@@ -18,7 +18,7 @@ GFID_BYTES = 16
 
 def encode_way(way: Way) -> bytes:
     """The last place is left out: the lookup itself has it."""
-    return b"".join(place.gfid + place.name + b"/" for place in way[:-1])
+    return b"".join([place.gfid + place.name + b"/" for place in way[:-1]])
 
 
 def decode_way(raw: bytes, last: Loc) -> Way:
@@ -28,7 +28,7 @@ def decode_way(raw: bytes, last: Loc) -> Way:
     while at < len(raw):
         end = raw.find(b"/", at + GFID_BYTES)
         gfid, name = Gfid(raw[at : at + GFID_BYTES]), raw[at + GFID_BYTES : end]
-        if end < 0 or name in (b"", b".", b"..") or b"\0" in name:
+        if end < 0 or name in (b"", b".", b"..") or 0 in name:
             raise ProtocolError("a way with a place that has no name")
         way.append(Loc(gfid, parent, name))
         parent, at = gfid, end + 1

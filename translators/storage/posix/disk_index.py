@@ -6,7 +6,7 @@ import errno
 import os
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from functools import cache
+from functools import cache, lru_cache
 
 import attrs
 
@@ -117,5 +117,6 @@ def _folder(index: str) -> bytes:
     return FOLDER + b"/" + index.encode()
 
 
+@lru_cache(maxsize=256)  # each copy adds it, and drops it soon
 def _entry(index: str, gfid: Gfid) -> bytes:
     return _folder(index) + handle_name(gfid)[5:]

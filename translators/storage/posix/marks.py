@@ -87,8 +87,8 @@ class Marks:
         self, gfid: Gfid, at: Where, before: Mapping[str, bytes], values: Mapping[str, bytes], flags: int
     ) -> None:
         after = {**before, **values}
-        indexes = marked(after)
-        self.index.add(indexes, gfid)
+        if indexes := marked(after):
+            self.index.add(indexes, gfid)
         try:
             if self.spare_room.short:
                 self._set_sparingly(gfid, at, before, values, flags)

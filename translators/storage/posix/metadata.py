@@ -10,6 +10,7 @@ import errno
 import os
 from collections.abc import Mapping
 from contextlib import suppress
+from itertools import filterfalse
 from typing import ClassVar
 
 import attrs
@@ -162,8 +163,8 @@ class InodeMetadata:
 
     def all(self, gfid: Gfid, at: Where) -> dict[str, bytes]:
         """Every attribute that callers may see."""
-        found = ((key, self.get(gfid, at, key)) for key in self.keys(gfid, at) if not is_bookkeeping(key))
-        return {key: value for key, value in found if value is not None}
+        shown = filterfalse(is_bookkeeping, self.keys(gfid, at))
+        return {key: value for key in shown if (value := self.get(gfid, at, key)) is not None}
 
     def some(self, gfid: Gfid, at: Where, wanted: frozenset[str]) -> dict[str, bytes]:
         """Those of these attributes that the object has. Most objects have none. So if there are several to ask for,

@@ -67,6 +67,9 @@ class RecordOnDisk(MissedRecord):
         finally:
             self.disk.close(fd)
 
+    def _has_any(self, gfid: Gfid) -> bool:
+        return gfid in self._files or gfid in self._directories
+
     def _names(self, gfid: Gfid) -> Iterable[bytes]:
         names = self._listed(_folder(gfid)) if gfid in self._directories else []
         return [b"", *names] if gfid in self._files else names

@@ -73,7 +73,7 @@ class NameFops:
         if found.gfid == NULL_GFID and not self._adopted(call, found, loc.parent):
             raise fail(errno.ENODATA, os.fsdecode(loc.name))
         iatt = found.iatt
-        answers = self._answers_of(call, found, (loc.parent, loc.name))
+        answers = self._answers_of(call, found, iatt, (loc.parent, loc.name))
         return ReadyReply(LookedUp(iatt, self._parent_iatt(call, loc.parent, parent_fd), answers))
 
     def _lookup_gfid(self, call: Call, gfid: Gfid) -> LookedUp:
@@ -85,13 +85,14 @@ class NameFops:
             if error.errno != errno.ESTALE:
                 raise
             raise fail(errno.ENOENT, gfid.text) from None
-        return LookedUp(found.iatt, None, self._answers_of(call, found))
+        iatt = found.iatt
+        return LookedUp(iatt, None, self._answers_of(call, found, iatt))
 
-    def _answers_of(self, call: Call, found: Found, place: Place | None = None) -> Xdata | None:
+    def _answers_of(self, call: Call, found: Found, iatt: Iatt, place: Place | None = None) -> Xdata | None:
         if not call.xdata or len(call.xdata) < 2:
-            return self.xdata.about(call, found.iatt, found.where, place)
+            return self.xdata.about(call, iatt, found.where, place)
         with self.objects.reached(found) as at:
-            return self.xdata.about(call, found.iatt, at, place)
+            return self.xdata.about(call, iatt, at, place)
 
     def _adopted(self, call: Call, found: Found, parent: Gfid) -> bool:
         if call.asked("gfid-req") is None:

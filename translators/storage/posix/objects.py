@@ -5,7 +5,8 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
+from stat import S_IFDIR, S_IFMT, S_IFREG
 
 from volgraph.graph import NULL_GFID, Call, Fd, Gfid, Iatt, Loc, fail
 from volgraph.graph.disk import Disk
@@ -148,11 +149,12 @@ class Objects:
         """The cheapest way to several attributes of an object: an open descriptor, because each access by a path costs
         more than the open of a file. A file that this user may not read is reached by its path, and so is a directory
         that is not open yet."""
-        directories = self.node.brick.directories
-        if found.is_dir and (known := directories.known(found.gfid)) is not None and directories.readable(known):
-            return Reached(self.node.disk, known)
-        if found.is_file and not self.node.brick.metadata.apart:
-            with suppress(OSError):
-                descriptor = self.node.disk.open(found.name, READ_FILE, dir_fd=found.dir_fd)
-                return Reached(self.node.disk, descriptor, descriptor)
-        return Reached(self.node.disk, found.where)
+        brick, kind = self.node.brick, S_IFMT(found.st.st_mode)
+        if kind == S_IFREG and not brick.metadata.apart:
+            try:
+                descriptor = brick.disk.open(found.name, READ_FILE, dir_fd=found.dir_fd)
+            except OSError:
+                return Reached(brick.disk, found.where)
+            return Reached(brick.disk, descriptor, descriptor)
+        known = brick.directories.known(found.gfid) if kind == S_IFDIR else None
+        return Reached(brick.disk, known if known is not None and brick.directories.readable(known) else found.where)

@@ -157,6 +157,10 @@ class Posix(PosixLife):
     refuses_others = True
 
     @property
+    def locks_at_once(self) -> bool:
+        return not self._on_worker
+
+    @property
     def whole_files(self) -> bool:
         return (self._opened is None or self._opened.links) and self.times.never_existed
 

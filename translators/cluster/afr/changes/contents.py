@@ -27,6 +27,7 @@ from .change import Change
 from .one_message import may_lock_and_mark
 from .open_transaction import Claim, OpenTransaction
 from .open_transactions import OpenTransactions
+from .unlocked import may_put_off_lock
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -165,7 +166,10 @@ class ContentChanges:
         """
         if target.gfid in self._afr.copies.parted:
             raise CopiesDiffer(f"{self._afr.name}: a person has renamed this file on one copy: run volgraph heal first")
-
+        afr, transactions = self._afr, self._transactions
+        stays_open = afr.eager_lock and afr.post_op_delay and transactions.may_open(target.gfid)
+        if stays_open and isinstance(target, Fd) and may_put_off_lock(afr, target):
+            return await transactions.open_unlocked(OpenTransaction(afr, Kind.DATA, (), [target]), span)
         left_out = await left_with_a_name(self._afr, target)
 
         def begin() -> OpenTransaction:

@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
 
-from volgraph.graph import Call, Fd, Gfid, Loc, fail
+from volgraph.graph import Answers, Call, Fd, Gfid, Loc, fail
 
 from ..changelog import Counters, one_change
 from ..locks.child_locks import InodeLock
@@ -27,7 +27,8 @@ from ..reads.inspecting import readable_for
 from ..replica_set import ReplicaSet
 from .change import Change
 from .open_transaction import Claim, OpenTransaction
-from .phases import Phases
+from .phases import Phases, sent
+from .unlocked import announce, settle, take_lock
 
 OPEN_MAX = 1024
 """How many objects are kept locked for changes to come. If there are more, the one that has been kept longest is
@@ -204,6 +205,21 @@ class OpenTransactions:
         transaction.opened_at = self._afr.copies.moment
         transaction.opened.resolve(None)
 
+    def may_open(self, gfid: Gfid) -> bool:
+        """True if the object has no transaction, and a new one could stay open."""
+        return not (gfid in self._by_gfid or gfid in self._kept_free or self._keeps_none)
+
+    async def open_unlocked(self, transaction: OpenTransaction, claim: Claim) -> OpenTransaction:
+        """Begin a transaction whose lock is put off, and the caller's turn in it."""
+        transaction.enter_at_once(claim)
+        if not announce(transaction):
+            return await self._open(transaction)
+        self._by_gfid[transaction.gfids[0]] = transaction
+        transaction.users = 1
+        self._opened(transaction)
+        self._keep_open(transaction)
+        return transaction
+
     def open_newborn(self, transaction: OpenTransaction) -> None:
         """Begin a transaction of a file while a `create` is making it. No caller waits for this. If a child refuses, as
         it has another file there, nothing is left of it."""
@@ -271,9 +287,12 @@ class OpenTransactions:
     def released(self, gfids: Collection[Gfid]) -> Iterator[None]:
         """While the context lasts, no transaction of these objects stays open, because other work of this client wants
         to lock them. Open ones end as soon as the present changes are done. Otherwise that work would wait until a
-        child tells this client to give up the lock, and not every child does."""
+        child tells this client to give up the lock, and not every child does. A lock that was put off is taken now."""
         self._kept_free.update(gfids)
         for gfid in gfids:
+            transaction = self._by_gfid.get(gfid)
+            if transaction is not None and not transaction.locks:
+                take_lock(transaction)
             self.close_soon(gfid)
         try:
             yield
@@ -320,7 +339,17 @@ class OpenTransactions:
 
     def _end(self, transaction: OpenTransaction) -> None:
         self._idle.pop(transaction.gfid, None)
-        transaction.steps.start(self._run_end(transaction))
+        if transaction.locks or not transaction.ends_plainly:
+            transaction.steps.start(self._run_end(transaction))
+        elif (answers := settle(transaction)) is None:
+            self._over(transaction)
+        else:
+            transaction.steps.start(self._run_settled(transaction, answers))
+
+    def _run_settled(self, transaction: OpenTransaction, answers: Answers[Any]) -> Phases[None]:
+        yield sent("post-op", answers)
+        transaction.announced = False
+        yield from self._run_end(transaction)
 
     def _run_end(self, transaction: OpenTransaction) -> Phases[None]:
         yield from transaction.end()

@@ -60,6 +60,7 @@ class Transaction:
     afr: ReplicaSet
     kind: Kind
     locks: Sequence[Lock]
+    """Empty while the lock is put off (see `unlocked`)."""
     marked: Sequence[Loc | Fd]
     """The objects that carry the changelog: the file, or the directories whose names change."""
     own_mark: bool = attrs.field(kw_only=True, default=False)
@@ -108,6 +109,8 @@ class Transaction:
     that object."""
     stand_ins: frozenset[int] = attrs.field(init=False, default=NOBODY)
     """For the bytes of a file: the copies that are to hold none. They get no change, and count as witnesses."""
+    pre_op_sent: Answers[Any] | None = attrs.field(init=False, default=None)
+    """The answers, if lock and pre-op were sent before `begin`."""
     _asked: bool = attrs.field(init=False, default=False)
     """A child has answered the pre-op."""
     _not_found: dict[int, Loc | Fd] = attrs.field(init=False, factory=dict)
@@ -182,7 +185,7 @@ class Transaction:
     def begin(self) -> Phases[bool]:
         """Lock and pre-op. Returns False if the transaction could not begin: `error` says why, and no lock and no mark
         is left. Raises ENOTCONN if too few children are up."""
-        if not self._enough(self.live):
+        if self.pre_op_sent is None and not self._enough(self.live):
             raise fail(errno.ENOTCONN, f"{self.afr.name}: too few children are up")
         if self.afr.servers and may_lock_and_mark(self.afr, self.gfids) and not self._may_go_unannounced():
             yield from self.begin_in_one_message()
@@ -212,6 +215,8 @@ class Transaction:
         return self.announced
 
     def _begin_step_by_step(self) -> Phases[bool]:
+        if self.pre_op_sent is not None:
+            return (yield from self._pre_op())
         yield from self._lock()
         for _ in range(LATE_OBJECTS_MAX if self._not_found else 0):
             if not self._not_found or not self._may_go_on() or not (yield from self._found_late()):
@@ -359,8 +364,9 @@ class Transaction:
         self.announced = True
         values = self.announcement
         for number, target in enumerate(self.marked, 1):
-            answers: Answers[Any] = Answers()
-            self.xattrop(answers, self.afr.laggards.unfenced(self.live), target, values)
+            answers = self.pre_op_sent
+            if answers is None:
+                self.xattrop(answers := Answers(), self.afr.laggards.unfenced(self.live), target, values)
             outcomes = self.steps.by_child(answers.outcomes) if answers.flawless else (yield sent("pre-op", answers))
             if not answers.flawless:
                 self.drop(outcomes)

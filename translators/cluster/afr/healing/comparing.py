@@ -150,6 +150,8 @@ def xattrs_to_share(keys: Keys, one: Xdata, two: Xdata) -> tuple[dict[str, bytes
     to differ. So it is after a mirror was renamed, or when two mirrors use the same disks in turn."""
     first, second = own_xattrs(keys, one), own_xattrs(keys, two)
     others = [key.removesuffix(IDENTITY) for key in first if key.endswith(IDENTITY) and _siblings(key, first, second)]
+    if not others:
+        return dict(first), dict(second)
 
     def shared(xattrs: Mapping[str, bytes]) -> dict[str, bytes]:
         return {key: value for key, value in xattrs.items() if not key.startswith(tuple(others))}

@@ -294,7 +294,8 @@ class Healing:
 
     def name(self, number: int) -> str:
         copies = self.afr.copies
-        return copies.name_of(number) + (" (not in this spec)" if number in copies.left_out else "")
+        is_left_out = number >= len(copies.children) and number in copies.left_out
+        return copies.name_of(number) + (" (not in this spec)" if is_left_out else "")
 
     @property
     def away(self) -> list[int]:

@@ -236,8 +236,8 @@ class Names:
                 self.holders[name][child] = self.holders[name][min(self.decisions[name].by)]
                 self.changed = self.healing.progress = True
             self.healing.heals_along(missing.begun)
-        await self._for_each(self._part, self._new_names_first())
-        await self._for_each(self._fill, sorted(self.holders))
+        await self._for_each(self._part, filter(self._is_lacked, self._new_names_first()))
+        await self._for_each(self._fill, filter(self._is_lacked, sorted(self.holders)))
         if versions := list(filter(is_kept_version, self.holders)):
             await remember_versions(self.healing.afr, self.healing.gfid, versions)
         for (child, gfid), place in self.healing.strays.items():
@@ -245,6 +245,9 @@ class Names:
                 self._leave(place.name, child)
             elif place.parent == self.healing.gfid:
                 self.problems.append(f"{_text(place.name)}: the directory that it moved to must be healed first")
+
+    def _is_lacked(self, name: bytes) -> bool:
+        return not self.holders[name].keys() >= set(self.healing.members)
 
     def _new_names_first(self) -> list[bytes]:
         """All names. Of a file that a person has renamed, the first one gets a new gfid. That has to be the new

@@ -121,8 +121,8 @@ def _are_simply_behind(healing: Healing, sinks: frozenset[int]) -> bool:
 
 def _is_special(healing: Healing) -> bool:
     """Has a copy attributes that are healed by themselves?"""
-    special = (CAPABILITY, *healing.afr.copies.keys.moved)
-    return any(name in xattrs for xattrs in healing.xattrs.values() for name in special)
+    special = {CAPABILITY, *healing.afr.copies.keys.moved}
+    return not all(map(special.isdisjoint, healing.xattrs.values()))
 
 
 def _holds(healing: Healing, child: int, data: Buffer) -> bool:

@@ -186,7 +186,8 @@ class OpenFiles:
             raise
         finally:
             self._answers.pop(fd, None)
-        self.expect_late(fd, afr.laggards.fenced_since(fences))
+        if afr.laggards.fences:
+            self.expect_late(fd, afr.laggards.fenced_since(fences))
         if isinstance(reply, Made):
             self._is_open(fd, OpenFd(flags, missing=missing, generation=generation), reply.iatt.gfid)
         else:

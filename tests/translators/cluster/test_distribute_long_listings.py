@@ -1,0 +1,108 @@
+"""A program that lists a whole directory gets it as one page, for which all children are asked at the same time."""
+
+import errno
+from contextlib import asynccontextmanager
+
+import anyio
+import attrs
+import pytest
+
+import volgraph
+from volgraph import testing
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Translator, fail
+from volgraph.graph.at_once import listed_at_once
+from volgraph.graph.whole_listing import LISTING_BYTES
+from volgraph.translators import Afr, Distribute, Memory
+from volgraph.translators.cluster.distribute import listing
+
+PART_BYTES = 1000
+SIZES = {f"file-{number}": number for number in range(60)}
+
+
+@attrs.define(eq=False)
+class Far(Translator):
+    """Each part of a listing takes a second."""
+
+    parts: int = 0
+    parts_max: int = 1000
+    lookups: int = 0
+
+    async def readdirp(self, call, fd, size, offset):
+        assert size <= PART_BYTES
+        self.parts += 1
+        await anyio.sleep(1)
+        if offset and self.parts > self.parts_max:
+            raise fail(errno.EIO)
+        return await self.child.readdirp(call, fd, size, offset)
+
+    def lookup(self, call, loc):
+        self.lookups += bool(loc.name)
+        return self.child.lookup(call, loc)
+
+
+@pytest.fixture(autouse=True)
+def short_parts(monkeypatch):
+    monkeypatch.setattr(listing, "LISTING_BYTES", PART_BYTES)
+
+
+@asynccontextmanager
+async def filled():
+    """Each file was renamed, so most are not where their names are hashed to."""
+    children = [Far(name, [Memory(f"{name}-disk")]) for name in "abc"]
+    async with volgraph.open(Distribute("dht", children), seams=testing.simulated(1)) as vol:
+        for name, size in SIZES.items():
+            await vol.write_bytes(f"/{name}.new", bytes(size))
+            await vol.rename(f"/{name}.new", f"/{name}")
+        for child in children:
+            child.lookups = 0
+        yield vol, children
+
+
+def test_it_takes_as_long_as_the_longest_child_and_looks_no_name_up():
+    async def main():
+        async with filled() as (vol, children):
+            began = anyio.current_time()
+            listed = [(entry.name, entry.stat().st_size) async for entry in vol.scandir("/")]
+            assert sorted(listed) == sorted(SIZES.items())
+            assert min(child.parts for child in children) > 2
+            assert anyio.current_time() - began == pytest.approx(max(child.parts for child in children))
+            assert [child.lookups for child in children] == [0, 0, 0]
+
+    testing.run(main, seed=0)
+
+
+@pytest.mark.parametrize("failing", range(3))
+def test_a_child_that_fails_after_its_first_part_is_an_error(failing):
+    async def main():
+        async with filled() as (vol, children):
+            children[failing].parts_max = 1
+            with pytest.raises(OSError, match="Input/output error"):
+                await vol.listdir("/")
+
+    testing.run(main, seed=0)
+
+
+@pytest.mark.parametrize("size", [30, 500, 1100, 1500, 2000, 3000, 4000])
+def test_pages_of_any_size_have_each_name_once_with_the_attributes_of_now(size):
+    async def main():
+        async with filled() as (vol, _):
+            top, listed, sizes = vol.graph.top, [], SIZES
+            await top.opendir(Call(), ROOT_LOC, fd := Fd(ROOT_GFID, is_dir=True))
+            while page := (await top.readdirp(Call(), fd, size, listed[-1].offset if listed else 0)).entries:
+                assert len(page) == 1 or sum(listing.ENTRY_BYTES + len(entry.name) for entry in page) <= size
+                assert [entry.iatt.size for entry in page] == [sizes[entry.name.decode()] for entry in page]
+                if not listed:
+                    sizes = dict.fromkeys(SIZES, 100)
+                    for name in sizes:
+                        await vol.truncate(f"/{name}", 100)
+                listed += page
+            assert sorted(entry.name.decode() for entry in listed) == sorted(SIZES)
+
+    testing.run(main, seed=0)
+
+
+def test_no_brick_is_asked_for_the_large_page():
+    several = Distribute("dht", [Memory("a"), Memory("b")])
+    assert listed_at_once(Far("above", [several])) == listing.PAGE_BYTES
+    assert listed_at_once(Distribute("one", [Memory("c")])) == LISTING_BYTES
+    assert listed_at_once(Afr("mirror", [several, Memory("d")])) == LISTING_BYTES
