@@ -23,6 +23,7 @@ the server: calls the fops that its clients send
 where GlusterFS or a stack of mirrors needs a translation
     glusterfs_healers    fops to which healers of GlusterFS give a meaning of their own
     appending            its bricks append only through an fd that was opened for it
+    shared_lookups       its bricks get a lookup for each directory of a path
     bricks_keys          the xattrs of its bricks, which they show for an open file alone
     changed_names        which names of a directory a copy has missed
     mirror_keys          a GlusterFS volume that is one copy of a mirror
