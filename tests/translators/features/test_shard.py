@@ -548,3 +548,65 @@ def test_callers_write_so_much_at_once_as_every_way_to_the_bricks_takes() -> Non
     blocks = shard(Memory("a"))
     assert bytes_at_once(PassThrough("cache", [blocks])) == 8 * MESSAGE_BYTES
     assert bytes_at_once(Afr("mirror", [blocks, Memory("b")])) == bytes_at_once(Memory("c")) == MESSAGE_BYTES
+
+
+# --- no block outlives its file ---------------------------------------------------------------------------------------
+
+
+class Slow(Translator):
+    """Each fop takes a second. `full`: no block but the first one takes bytes."""
+
+    full = False
+
+    async def relay(self, fop, *args, **kwargs):
+        await anyio.sleep(1)
+        if self.full and fop.__name__ == "writev" and not args[1].slots:
+            raise OSError(errno.EDQUOT, "Disk quota exceeded")
+        return await getattr(self.child, fop.__name__)(*args, **kwargs)
+
+
+def blocks_left(work) -> list[tuple[int, int]]:
+    async def main() -> list[tuple[int, int]]:
+        slow = Slow("slow", [Memory("brick")])
+        async with volgraph.open(shard(slow)) as volume:
+            await work(volume, slow)
+            await anyio.sleep(100)
+            return await stored(slow.child)
+
+    return run(main, seed=0).value
+
+
+@pytest.mark.parametrize("names", ["abc", "ab"])
+def test_the_blocks_go_with_the_last_of_several_names_that_are_removed_at_once(names: str) -> None:
+    async def work(volume, _) -> None:
+        await volume.write_bytes("/a", bytes(2 * BLOCK))
+        for name in "bc":
+            await volume.link("/a", f"/{name}")
+        async with anyio.create_task_group() as group:
+            for name in names:
+                group.start_soon(volume.unlink, f"/{name}")
+
+    assert blocks_left(work) == ([] if names == "abc" else [(1, BLOCK)])
+
+
+@pytest.mark.parametrize("seconds", range(7))
+def test_a_file_that_is_removed_after_a_cancelled_write_leaves_no_block(seconds: int) -> None:
+    async def work(volume, _) -> None:
+        async with volume.open("/a", "wb") as file:
+            await file.write(b"x")
+            with anyio.move_on_after(seconds + 0.5):
+                await file.write(bytes(40 * BLOCK))
+        await volume.unlink("/a")
+
+    assert blocks_left(work) == []
+
+
+def test_a_file_that_is_removed_after_a_refused_write_leaves_no_block() -> None:
+    async def work(volume, slow) -> None:
+        slow.full = True
+        async with volume.open("/a", "wb") as file:
+            with pytest.raises(OSError, match="quota"):
+                await file.write(bytes(3 * BLOCK))
+        await volume.unlink("/a")
+
+    assert blocks_left(work) == []

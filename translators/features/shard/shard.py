@@ -7,8 +7,9 @@ import hashlib
 import os
 import stat
 import zlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any, TypeVar
 
 import attrs
@@ -43,6 +44,7 @@ from volgraph.graph import (
     ParentUp,
     Removed,
     Renamed,
+    ReplyFuture,
     Sought,
     Translator,
     Written,
@@ -109,6 +111,7 @@ class Shard(Translator):
 
     The blocks of a removed file go when the client that removed it has closed it; if that one dies before, another one
     removes them. A program of another client that still has the file open then gets ESTALE behind the first block.
+    If two clients remove the last two names of a file at the same moment, its blocks stay.
 
     To reserve space behind the end of a file (`fallocate` with the size kept) is EOPNOTSUPP where that needs further
     blocks.
@@ -153,7 +156,7 @@ class Shard(Translator):
         self._files.unpin(fd.gfid)
         if not file.fds and fd.gfid in self._removal.open_here:
             self._removal.open_here.discard(fd.gfid)
-            self.tasks.start(self._removal.finish(Call(attributes=False), fd.gfid, file.length))
+            self.tasks.start(self._removal.finish(Call(attributes=False), fd.gfid, file.extent))
 
     def forget(self, gfid: Gfid) -> None:
         self._files.forget(gfid)
@@ -223,6 +226,18 @@ class Shard(Translator):
             except OSError as error:
                 if error.errno not in (*GONE, errno.ENOTCONN):  # then the lock is gone, too
                     raise
+
+    def _to_its_end(self, gfid: Gfid, change: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
+        """Run a change of a file as a task: if the caller is cancelled, its lock is given back all the same."""
+        file, coming = self._files.pin(gfid), self.tasks.start(change)
+
+        def over() -> None:
+            file.under_way = tuple(each for each in file.under_way if each is not coming)
+            self._files.unpin(gfid)
+
+        file.under_way += (coming,)
+        coming.when_settled(over)
+        return coming
 
     # --- the attributes that callers see -----------------------------------------------------------------------------
 
@@ -342,31 +357,53 @@ class Shard(Translator):
 
     async def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Removed:
         refuse_own(loc)
-        return await self._taking_last_name(call, loc, self.child.unlink, call, loc, xflags)
+        return await self._taking_last_name(call, loc, partial(self.child.unlink, call, loc, xflags))
 
     async def rename(self, call: Call, old: Loc, new: Loc) -> Renamed:
         refuse_own(old, new)
         if (old.parent, old.name) == (new.parent, new.name):
             return await self._whole(call, await self.child.rename(call, old, new))
-        return await self._whole(call, await self._taking_last_name(call, new, self.child.rename, call, old, new))
+        renamed = await self._taking_last_name(call, new, partial(self.child.rename, call, old, new))
+        return await self._whole(call, renamed)
 
-    async def _taking_last_name(self, call: Call, loc: Loc, fop: Callable[..., Awaitable[R]], *args: Any) -> R:
-        """Call a fop that may take the last name of a file at `loc`. The blocks of that file go afterwards."""
+    async def _taking_last_name(self, call: Call, loc: Loc, fop: Callable[[], Awaitable[R]]) -> R:
+        """Call a fop that may take the last name of a file at `loc`. The blocks of that file go afterwards.
+
+        It comes after the changes of that file which are under way. Otherwise a write could make a block after the
+        others were removed; and if two names went at once, neither would count as the last one.
+        """
+        there = await self._in_blocks(call, loc)
+        if there is None:
+            return await fop()
+        earlier = self._files[there.gfid].under_way
+
+        async def in_turn() -> R:
+            for change in earlier:
+                with suppress(Exception):  # its own caller is told
+                    await change
+            now = await self._in_blocks(call, loc) if earlier or there.nlink > 1 else there
+            return await (fop() if now is None or now.nlink > 1 else self._with_its_blocks(call, now.gfid, fop))
+
+        return await self._to_its_end(there.gfid, in_turn())
+
+    async def _in_blocks(self, call: Call, loc: Loc) -> Iatt | None:
+        """The file at a name, if it may have further blocks. An error is left to the caller's own fop."""
         try:
-            there = self._found(
-                call, await self.child.lookup(asking(by_itself(call)), Loc(parent=loc.parent, name=loc.name))
-            )
+            reply = await self.child.lookup(asking(by_itself(call)), Loc(parent=loc.parent, name=loc.name))
+            iatt = self._found(call, reply).iatt
         except OSError:
-            return await fop(*args)  # which raises the right error, if it is one here
-        gfid = there.iatt.gfid
+            return None
+        file = self._files[iatt.gfid]
+        is_cut = iatt.is_file and file.block_size and (file.extent > file.block_size or file.fds or file.under_way)
+        return iatt if is_cut else None
+
+    async def _with_its_blocks(self, call: Call, gfid: Gfid, fop: Callable[[], Awaitable[R]]) -> R:
+        """The fop takes the last name of this file."""
         file = self._files[gfid]
-        in_blocks = file.block_size and (file.length > file.block_size or file.fds)
-        if not there.iatt.is_file or there.iatt.nlink > 1 or not in_blocks:
-            return await fop(*args)
         assert file.block_size
-        await self._removal.announce(call, gfid, file.block_size, file.length)
+        await self._removal.announce(call, gfid, file.block_size, file.extent)
         try:
-            reply = await fop(*args)
+            reply = await fop()
         except OSError as error:
             if error.errno != errno.ENOTCONN:  # then the name may be gone
                 await self._removal.withdraw(call, gfid)
@@ -374,7 +411,7 @@ class Shard(Translator):
         if file.fds:
             self._removal.open_here.add(gfid)
         else:
-            self.tasks.start(self._removal.finish(by_itself(call), gfid, file.length))
+            self.tasks.start(self._removal.finish(by_itself(call), gfid, file.extent))
         return reply
 
     # --- listings ----------------------------------------------------------------------------------------------------
@@ -609,8 +646,8 @@ class Shard(Translator):
         written = None
         if not flags & os.O_APPEND and offset + len(data) <= file.length:
             written = await self._overwrite(call, fd, file.block_size, data, offset, flags)
-        if written is None:  # as a task: if the caller is cancelled, the lock is given back all the same
-            written = await self.tasks.start(self._extend(call, fd, file.block_size, data, offset, flags))
+        if written is None:
+            written = await self._to_its_end(fd.gfid, self._extend(call, fd, file.block_size, data, offset, flags))
         return written
 
     async def _overwrite(
@@ -685,7 +722,8 @@ class Shard(Translator):
 
     async def _write(self, call: Call, fd: Fd, block_size: int, data: Buffer, offset: int, flags: int) -> int:
         """Returns by how much the file takes more space."""
-        view = memoryview(data)
+        view, file = memoryview(data), self._files[fd.gfid]
+        file.reached = max(file.reached, offset + len(data))
         wanted = list(pieces(block_size, offset, len(data)))
 
         async def write(piece: Piece) -> int:
@@ -696,7 +734,6 @@ class Shard(Translator):
             return await self._blocks.write_to(call.with_xdata(None), fd, part, piece.offset, flags)
 
         taken = [await write(wanted[0])] if len(wanted) == 1 else await self._blocks.side_by_side(map(write, wanted))
-        file = self._files[fd.gfid]
         file.changed_ns = self.seams.clock.time_ns() if wanted[0].number else 0
         file.unsynced.update(piece.number for piece in wanted if piece.number)
         return sum(taken)
@@ -712,13 +749,13 @@ class Shard(Translator):
             await self.child.access(call, loc, os.W_OK)
         if not self._blocks.has_directory:
             await self._blocks.provide_directory(call)
-        return await self.tasks.start(self._resize(call, loc, file.block_size, size))
+        return await self._to_its_end(loc.gfid, self._resize(call, loc, file.block_size, size))
 
     async def ftruncate(self, call: Call, fd: Fd, size: int) -> Changed:
         file, _ = await self._used(call, fd, os.O_WRONLY)
         if not file.block_size:
             return await self.child.ftruncate(call, fd, size)
-        return await self.tasks.start(self._resize(call, fd, file.block_size, size))
+        return await self._to_its_end(fd.gfid, self._resize(call, fd, file.block_size, size))
 
     async def _resize(self, call: Call, target: Loc | Fd, block_size: int, size: int) -> Changed:
         """The size changes first, and then the blocks. So a write without a lock finds out that it must make the file
@@ -753,8 +790,8 @@ class Shard(Translator):
         def reserve(call: Call, block: Fd, piece: Piece) -> Awaitable[Changed]:
             return self.child.fallocate(call, block, flags, piece.offset, piece.length)
 
-        return await self.tasks.start(
-            self._fill(call, fd, file.block_size, offset, length, reserve, bool(flags & KEEP_SIZE))
+        return await self._to_its_end(
+            fd.gfid, self._fill(call, fd, file.block_size, offset, length, reserve, bool(flags & KEEP_SIZE))
         )
 
     async def zerofill(self, call: Call, fd: Fd, offset: int, length: int) -> Changed:
@@ -765,7 +802,7 @@ class Shard(Translator):
         def fill(call: Call, block: Fd, piece: Piece) -> Awaitable[Changed]:
             return self.child.zerofill(call, block, piece.offset, piece.length)
 
-        return await self.tasks.start(self._fill(call, fd, file.block_size, offset, length, fill))
+        return await self._to_its_end(fd.gfid, self._fill(call, fd, file.block_size, offset, length, fill))
 
     async def _fill(
         self,
@@ -789,6 +826,8 @@ class Shard(Translator):
                 space = await self.child.statfs(by_itself(call), Loc(fd.gfid))
                 if length > space.bavail * space.frsize:
                     raise fail(errno.ENOSPC, fd.gfid)
+            file = self._files[fd.gfid]
+            file.reached = max(file.reached, end)
             taken = await self._on_blocks(call, fd, pieces(block_size, offset, length), fill, make=True)
             longer = 0 if keep_size else max(end - before.length, 0)
             after = await self._grow(call, fd, before, Size(longer, taken))

@@ -5,10 +5,11 @@ from __future__ import annotations
 import errno
 import struct
 from collections.abc import Iterator
+from typing import Any
 
 import attrs
 
-from volgraph.graph import Gfid, Xdata, fail
+from volgraph.graph import Gfid, ReplyFuture, Xdata, fail
 from volgraph.graph.lazy_attrs import define, frozen
 
 BLOCK_SIZE_KEY = "trusted.glusterfs.shard.block-size"
@@ -65,12 +66,21 @@ class CutFile:
     """None: not asked yet. 0: the file is not cut."""
     length: int = 0
     """As it was last seen."""
+    reached: int = 0
+    """How far this client has tried to write. A write that fails may leave blocks behind the end."""
+    under_way: tuple[ReplyFuture[Any], ...] = ()
+    """The changes of its size, and the removals of its names, that this client has begun."""
     fds: int = 0
     """How often the file is open here."""
     unsynced: set[int] = attrs.field(factory=set)
     """Blocks that were written here, and not synced since."""
     changed_ns: int = 0
     """When a block was changed last, if the first one has not been changed since. The file itself has an older time."""
+
+    @property
+    def extent(self) -> int:
+        """No block lies behind this, as far as this client knows."""
+        return max(self.length, self.reached)
 
 
 @frozen
