@@ -23,6 +23,13 @@ LOOKUPS_AT_ONCE = 64
 
 
 @define(eq=False)
+class OnlyKind(Iatt):
+    """Stands for attributes that cannot be told. All are 0, also the number of links."""
+
+    why: int = errno.EIO
+
+
+@define(eq=False)
 class DirEntry(Generic[AnyStr]):
     """One name of a directory, with its attributes at the time of the listing. As `os.DirEntry`, but it never follows a
     symlink: use `Volume.stat` for that."""
@@ -30,6 +37,11 @@ class DirEntry(Generic[AnyStr]):
     name: AnyStr
     path: AnyStr
     iatt: Iatt
+
+    @property
+    def has_attributes(self) -> bool:
+        """False: its disk is away or finds it damaged, or it is in conflict. Then only its kind is known."""
+        return type(self.iatt) is not OnlyKind
 
     def is_dir(self, *, follow_symlinks: bool = False) -> bool:
         self._require_unfollowed(follow_symlinks)
@@ -46,7 +58,10 @@ class DirEntry(Generic[AnyStr]):
         return self.iatt.gfid.ino
 
     def stat(self, *, follow_symlinks: bool = False) -> os.stat_result:
+        """ENOTCONN: its disk is away."""
         self._require_unfollowed(follow_symlinks)
+        if type(self.iatt) is OnlyKind and self.iatt.why == errno.ENOTCONN:
+            raise OSError(errno.ENOTCONN, "Its disk is away", self.path)
         return stat_result(self.iatt)
 
     def _require_unfollowed(self, follow_symlinks: bool) -> None:
@@ -154,4 +169,4 @@ async def _looked_up(paths: Paths, directory: Gfid, entry: Entry) -> Iatt | None
     except OSError as error:
         if error.errno not in (errno.EIO, errno.ENOTCONN, *DAMAGED):
             raise
-    return Iatt(entry.gfid or NULL_GFID, Stat(entry.kind << 12))
+        return OnlyKind(entry.gfid or NULL_GFID, Stat(entry.kind << 12, st_nlink=0), why=error.errno or errno.EIO)

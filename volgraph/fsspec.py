@@ -29,6 +29,7 @@ from volgraph.graph.whole_files import WHOLE_MAX, WholeFile
 
 from .copying import LocalTree, VolumeTree
 from .copying.copy import ONTO_ITSELF, refuse_brick, refuse_second_way
+from .directories import stat_result
 from .files import IO_BYTES_MAX, File, octets
 from .fsspec_callers import first_of_list, makes_parents
 from .fsspec_calls import on_its_loop, with_blocking_twins
@@ -325,7 +326,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         try:
             listing = self._vol.scandir(self._seen(path))
             entries = [(self._listed_as(transaction, entry.path), entry) async for entry in listing]
-            found = [await self._told(name, entry.stat()) for name, entry in entries if name is not None]
+            found = [await self._told(name, stat_result(entry.iatt)) for name, entry in entries if name is not None]
         except NotADirectoryError:
             found = [await self._info(path)]
         return found if detail else [each["name"] for each in found]

@@ -19,7 +19,7 @@ async def side_by_side(work: Callable[[T], Awaitable[object]], items: Sequence[T
     After an error no further item begins. Those under way are finished, and then the first error is raised as it is, in
     no group. It gets the notes of the others, which say what was left behind.
     """
-    left = iter(items)
+    left, cancelled = iter(items), anyio.get_cancelled_exc_class()
     errors: list[BaseException] = []
 
     async def one_after_the_other() -> None:
@@ -28,7 +28,9 @@ async def side_by_side(work: Callable[[T], Awaitable[object]], items: Sequence[T
                 if errors:
                     return
                 await work(item)
-        except (Exception, KeyboardInterrupt, SystemExit) as error:  # a task that raised these would stop the loop
+        except (cancelled, GeneratorExit):
+            raise
+        except BaseException as error:  # also KeyboardInterrupt: a task that raised it would stop the loop
             errors.append(error)
 
     async with anyio.create_task_group() as group:

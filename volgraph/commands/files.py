@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 from volgraph.graph import ROOT_GFID
 from volgraph.volspec.errors import printable
 
-from ..directories import DirEntry
+from ..directories import DirEntry, stat_result
 from ..files import IO_BYTES_MAX
 from ..probing import advice
 from ..volume import Volume
@@ -98,7 +98,7 @@ async def ls(args: argparse.Namespace, volume: Volume, where: VolumePath) -> Non
     listed, broken_off = [(where.path, st)], None
     if mode_bits.S_ISDIR(st.st_mode):
         found, broken_off = await _entries(volume, where.path)
-        listed = [(entry.name, entry.stat()) for entry in found]
+        listed = [(entry.name, stat_result(entry.iatt)) for entry in found]
         if len(args.places) > 1:
             print(f"{name_of(str(where))}:")
         if not listed and not broken_off:
@@ -118,6 +118,9 @@ async def warn_if_empty_copy(volume: Volume, where: VolumePath) -> None:
 
 async def _long(volume: Volume, where: VolumePath, name: str, st: os.stat_result, literal: bool) -> str:
     time = when(st.st_mtime_ns // 10**9)
+    if not (st.st_nlink or st.st_ctime_ns):  # only its kind is known
+        kind = mode_bits.filemode(st.st_mode)[0]
+        return f"{kind}????????? {'?':>5} {'?':>5} {'?':>10} {'?':>{len(time)}} {name_of(name, literal)}"
     shown = await _with_target(volume, where, name, st, literal)
     return f"{mode_bits.filemode(st.st_mode)} {st.st_uid:5} {st.st_gid:5} {st.st_size:10} {time} {shown}"
 

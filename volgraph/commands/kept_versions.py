@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from volgraph.volspec.errors import printable
 
+from ..directories import stat_result
 from ..healing import look_over
 from ..shell_words import SpecWords
 from ..volume import Volume
@@ -137,7 +138,7 @@ async def _below(volume: Volume, path: str) -> Sequence[tuple[str, os.stat_resul
         async for entry in volume.scandir(todo.pop()):
             if is_kept_version(os.fsencode(entry.name)):
                 if is_directory or _file_of(entry.path) == path:
-                    found.append((entry.path, entry.stat()))
+                    found.append((entry.path, stat_result(entry.iatt)))
             elif is_directory and entry.is_dir():
                 todo.append(entry.path)
     return sorted(found, key=lambda each: each[0])

@@ -23,6 +23,7 @@ import anyio
 import attrs
 
 from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.whole_files import WHOLE_MAX
 
 from ..side_by_side import side_by_side
 from .room import bytes_in
@@ -41,8 +42,11 @@ IN_A_BRICK = "Is a brick of the volume, or lies in one"
 PROGRESS_BYTES = 16 << 20
 """`progress` is called after each so many bytes of a long file."""
 
-SMALL_BYTES_MAX = 16 << 20
-"""Longer files are copied one after the other: a disk that turns reads and writes them faster so."""
+SMALL_BYTES_MAX = WHOLE_MAX
+"""Longer files are copied one after the other. A unify would choose their disks before any of them has taken room."""
+
+BETTER_ALONE = frozenset((errno.EEXIST, errno.ENOSPC, errno.EDQUOT))
+"""A file that meets one of these beside others is copied again, by itself."""
 
 COMPARED_BYTES = 1 << 17
 
@@ -135,12 +139,12 @@ class Copy:
         return self.count
 
     async def _several(self, first: _Item, todo: list[_Item]) -> None:
-        """Copy the small files of one directory side by side. Those whose names are taken go back on `todo`."""
-        files, taken = [first], list[_Item]()
+        """Copy the small files of one directory side by side. Those that are better alone go back on `todo`."""
+        files, alone = [first], list[_Item]()
         while todo[-1].only_new:
             files.append(todo.pop())
-        await side_by_side(lambda item: self._one(item, taken), files)
-        todo += sorted(taken, key=lambda each: each.here, reverse=True)
+        await side_by_side(lambda item: self._one(item, alone), files)
+        todo += sorted(alone, key=lambda each: each.here, reverse=True)
 
     async def _one(self, item: _Item, todo: list[_Item]) -> None:
         try:
@@ -148,16 +152,28 @@ class Copy:
                 await self._finish(item)
             elif mode_bits.S_ISDIR(item.st.st_mode):
                 await self._directory(item, todo)
-            else:
+            elif item.only_new:
+                await self._beside_others(item, todo)
+            elif item.st.st_nlink or item.is_top:
                 await self._other(item)
+            else:  # the listing could not tell its attributes, and its disk may be back by now
+                await self._other(attrs.evolve(item, st=await self.source.stat(item.here, False)))
         except OSError as error:
-            if item.only_new and error.errno == errno.EEXIST:
-                todo.append(attrs.evolve(item, only_new=False))
-                return
             self.count.failed += 1
             if self.on_error is None:
                 raise
             self.on_error(error)
+
+    async def _beside_others(self, item: _Item, alone: list[_Item]) -> None:
+        try:
+            await self._file(item)
+        except OSError as error:
+            if error.errno not in BETTER_ALONE:
+                raise
+            alone.append(attrs.evolve(item, only_new=False))
+        else:
+            self.count.files += 1
+            self._report_progress(item)
 
     async def _finish(self, item: _Item) -> None:
         """Give a directory its attributes. If its xattrs cannot be read, the copy still gets mode and times."""
@@ -311,8 +327,12 @@ class Copy:
                     await self._range(item, reader, writer, 0, None)
                 await writer.finish(st, size, await reader.xattrs())
         except BaseException as error:  # an error, or a cancellation
-            if begun and await self._stays_incomplete(item, begun[0]):
-                self._report_incomplete(item, error)
+            stays = bool(begun)
+            try:
+                stays = stays and await self._stays_incomplete(item, begun[0])
+            finally:  # also after a second Ctrl-C
+                if stays:
+                    self._report_incomplete(item, error)
             raise
 
     async def _stays_incomplete(self, item: _Item, made: Identity | None) -> bool:
@@ -354,7 +374,7 @@ class Copy:
             await writer.write(data, offset)
             offset += len(data)
             self.count.bytes += len(data)
-            if self.count.bytes - self._reported_bytes >= PROGRESS_BYTES:
+            if self.count.bytes - self._reported_bytes >= PROGRESS_BYTES and not item.only_new:
                 self._report_progress(item)
         return offset
 

@@ -17,6 +17,7 @@ from volgraph.graph.lazy_attrs import define
 from volgraph.graph.whole_files import WHOLE_MAX, WholeFile
 
 from ..attaching import state_of
+from ..directories import stat_result
 from ..files import File, Mode
 from ..overlaps import bricks_of
 from ..volume_files import VolumeFiles
@@ -97,7 +98,7 @@ class VolumeTree:
 
     async def entries(self, path: str) -> AsyncIterator[tuple[str, os.stat_result]]:
         async for entry in self.volume.scandir(path):
-            yield entry.name, entry.stat()
+            yield entry.name, stat_result(entry.iatt)
 
     async def readlink(self, path: str) -> str:
         return await self.volume.readlink(path)

@@ -1,13 +1,17 @@
 """A child is away: its files are missed, never taken for removed. When it is back, it gets the directories it lacks."""
 
 import errno
+from argparse import Namespace
 from collections.abc import Awaitable, Callable
+from contextlib import aclosing
 
 import pytest
 
 import volgraph
 from tests.translators.cluster.distribute_bench import Bench, breaches, distributed
 from tests.translators.cluster.unify_bench import Gate, error_of
+from volgraph.commands.arguments import VolumePath
+from volgraph.commands.files import ls
 from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, ChildUp, Loc, NewAttributes, State
 from volgraph.translators import Distribute, Memory
 from volgraph.translators.storage.memory import MemoryStore
@@ -201,3 +205,25 @@ async def test_of_two_files_of_one_name_none_is_taken_for_the_other() -> None:
             assert await error_of(attempt) == errno.ENOTCONN
         bench.gates[0].turn(True)
         assert await bench.read(name) == b"new"
+
+
+async def test_no_attributes_are_made_up_for_a_file_whose_child_is_away(tmp_path, capsys) -> None:
+    async with distributed() as bench:
+        old, new = next(await bench.names_for(0)), next(await bench.names_for(1))
+        vol = volgraph.Volume(bench.graph)
+        await vol.write_bytes(f"/{old}", b"data")
+        await vol.rename(f"/{old}", f"/{new}")
+        st = await vol.stat(f"/{new}")
+        bench.gates[0].turn(False)
+        async with aclosing(vol.scandir("/")) as entries:
+            entry = await anext(entries)
+        assert (entry.name, entry.is_file(), entry.has_attributes) == (new, True, False)
+        with pytest.raises(OSError, match="Its disk is away"):
+            entry.stat()
+        with pytest.raises(OSError, match="may have more"):
+            await ls(Namespace(places=[], l=True, N=False), vol, VolumePath("v.vol", "/"))
+        assert capsys.readouterr().out.split() == ["-?????????", *"????", new]
+
+        await vol.copy_out("/", tmp_path / "out", on_error=lambda _: bench.gates[0].turn(True))
+        copied = (tmp_path / "out" / new).stat()
+        assert (copied.st_mode, copied.st_size, copied.st_mtime_ns) == (st.st_mode, 4, st.st_mtime_ns)

@@ -68,6 +68,7 @@ class NewFile:
         if members.namespace.state is not State.UP:
             members.require_up(members.namespace)
         children = self.scheduler.known_order(loc) or await self.scheduler.order(loc)
+        self.scheduler.placed(children[0])
         child, gfid, intent = children[0], wanted_gfid(call), intent_to_make(loc)
         xdata: dict[str, bytes] = {"gfid-req": gfid}
         if not (members.is_alone and await journal.add(gfid, intent)):
@@ -98,7 +99,8 @@ class NewFile:
         elif holder is not child:
             await write_label(members, gfid, holder, made.iatt)
         await (journal.remove(gfid) if gfid in journal.under_way else withdraw(members, gfid))
-        self.scheduler.placed(holder)
+        if holder is not child:
+            self.scheduler.placed(holder)
         self.when_made(gfid, holder, members.remember_place(gfid, holder, since))
         return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
 

@@ -86,10 +86,11 @@ class Scheduler:
             self._all, self._all_at = [rooms[child] for child in members.children], turns
             lots = {child: rooms[child].free for child in in_turn}
             self._lottery = Lottery(lots) if self.policy is by_free_space else None
-        return [rooms[child] for child in in_turn if child.name not in members.draining]
+        by_now = (*members.children[self.turn :], *members.children[: self.turn])  # other files were placed meanwhile
+        return [rooms[child] for child in by_now if child not in left_out and child.name not in members.draining]
 
     def placed(self, child: Translator) -> None:
-        """The child has got the file."""
+        """The child gets the file. Call this before anything is awaited, or all files made at once have one turn."""
         self.last = child
 
     @property
