@@ -40,7 +40,7 @@ class DirEntry(Generic[AnyStr]):
 
     @property
     def has_attributes(self) -> bool:
-        """False: its disk is away or finds it damaged, or it is in conflict. Then only its kind is known."""
+        """False if only its kind is known: its disk is away or finds it damaged, or its name is in conflict."""
         return type(self.iatt) is not OnlyKind
 
     def is_dir(self, *, follow_symlinks: bool = False) -> bool:

@@ -170,6 +170,8 @@ class Calls:
         """Send a file operation. If enough are on their way, it waits for its turn. They are sent in order.
 
         `owner` is the lock owner. `number` tells the server's number of an fd.
+
+        Every fop comes through here. So `_check_size` and `_send_in_turn` are called only if they have something to do.
         """
         if procedure.asks_for_bytes and args[1] > PAYLOAD_BYTES_MAX:
             args = (args[0], PAYLOAD_BYTES_MAX, *args[2:])  # a read may return less than was asked for

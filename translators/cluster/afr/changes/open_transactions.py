@@ -287,7 +287,11 @@ class OpenTransactions:
     def released(self, gfids: Collection[Gfid]) -> Iterator[None]:
         """While the context lasts, no transaction of these objects stays open, because other work of this client wants
         to lock them. Open ones end as soon as the present changes are done. Otherwise that work would wait until a
-        child tells this client to give up the lock, and not every child does. A lock that was put off is taken now."""
+        child tells this client to give up the lock, and not every child does.
+
+        Work that locks the bytes of a file must do so in this context. A lock that was put off (see `unlocked`) is
+        taken only here: outside, that work would get the lock in the middle of a write.
+        """
         self._kept_free.update(gfids)
         for gfid in gfids:
             transaction = self._by_gfid.get(gfid)
