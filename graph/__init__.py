@@ -19,6 +19,7 @@ To be read in this order:
     seams                       time, randomness, disk and network: a graph reaches them only here
     disk, pool, network, sockets, trio_sockets, keepalive   the seams in production
     ways                        a whole path in one lookup
+    glances                     what stands at several paths, if nothing is unusual
     disk_clocks                 how far the clocks of the disks below a node differ
     keys, missed                xdata keys that several translators use; the record of changes that a copy missed
     hearing                     what a client hears of the changes of others

@@ -7,15 +7,17 @@ from collections.abc import Collection, Mapping
 
 from .fops import FOPS
 
-PASSING_BY = frozenset(("glance", "lookup_along"))
+PASSING_BY = frozenset(("glance", "glances", "lookup_along"))
 """The methods that tell what a lookup would find, without a lookup of each name."""
 FOPS_ON_FILES = ("create", "open", "readv", "writev", "flush", "setattr", "fsetattr", "setxattr", "fsetxattr")
 """The fops that are saved, or come without an open before, where `whole_files` is true."""
 
 RELIES_ON: Mapping[str, Collection[str]] = {
     **dict.fromkeys(PASSING_BY, ("lookup",)),
+    "takes_glances": ("lookup",),
     "whole_files": FOPS_ON_FILES,
     "gives_back_fds": ("create", "open", "opendir", "relay"),
+    "flush_only_unlocks": ("flush", "relay"),
     "refuses_others": ("lookup", "rename"),
     "locks_at_once": ("inodelk", "finodelk"),
     "waits_in_any_task": FOPS,

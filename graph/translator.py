@@ -14,6 +14,9 @@ import attrs
 from .capabilities import Capability
 from .class_mistakes import refuse_hidden_names, refuse_undecorated
 from .fops import FOPS, Fops
+from .futures import ReadyReply
+from .glances import NO_OBJECT as NO_OBJECT
+from .glances import Paths, Seen
 from .lazy_attrs import define
 from .misspelt_fops import warn_of_misspelt_fops
 from .origins import remember_source
@@ -21,11 +24,9 @@ from .replies import LookedUp
 from .seams import Seams
 from .shortcuts import withdraw_shortcuts
 from .tasks import Tasks
-from .types import NULL_GFID, Call, Fd, Gfid, Iatt, Loc, Stat
+from .types import Call, Fd, Gfid, Iatt, Loc
 from .ways import Way, look_along
 
-NO_OBJECT = Iatt(NULL_GFID, Stat())
-"""The answer of `Translator.glance` for a name that is free."""
 IN_SPEC = "in the spec"
 """How a `way_back` says where a person corrects something. The commands put the name of the spec in its place."""
 ELSEWHERE = f"if it is elsewhere now, correct its directory {IN_SPEC}"
@@ -204,6 +205,13 @@ class Translator(Fops):
         return self._hands_all_on and len(self.children) == 1 and self.children[0].whole_files
 
     @property
+    def flush_only_unlocks(self) -> bool:
+        """True if `flush` does nothing but release fcntl locks. A client that has asked for none then need not send
+        it."""
+        hands_it_on = type(self).flush is Translator.flush and type(self).relay is Translator.relay
+        return hands_it_on and len(self.children) == 1 and self.children[0].flush_only_unlocks
+
+    @property
     def graph(self) -> GraphServices:
         if self._graph is None:
             raise RuntimeError(f"{self.name} is not part of a graph yet")
@@ -305,6 +313,16 @@ class Translator(Fops):
         A node with one child that hands on `lookup` unseen hands on this call, too.
         """
         return None
+
+    @property
+    def takes_glances(self) -> bool:
+        """True if `glances` may have answers now."""
+        return "glances" in self.__dict__ and self.children[0].takes_glances
+
+    def glances(self, call: Call, paths: Paths) -> Awaitable[Seen]:
+        """As `glance`, for several paths, and for a caller that can wait for a server (see the module `glances`). It is
+        handed on in the same way."""
+        return ReadyReply([None] * len(paths))
 
     def lookup_along(self, call: Call, way: Way) -> Awaitable[LookedUp]:
         """Look up the last place of a way. ESTALE: a directory on it has moved, or the copies of the node do not agree.

@@ -76,7 +76,7 @@ class Caller:
     _fops: int = attrs.field(init=False, default=0)
     _yield_at: float = attrs.field(init=False, default=0.0)
     _now: Callable[[], float] = attrs.field(init=False)
-    _checkpoint: Callable[[], Awaitable[None]] = attrs.field(init=False)
+    checkpoint: Callable[[], Awaitable[None]] = attrs.field(init=False)
     """Lets other tasks run. anyio would find out each time which loop this is."""
     _ended: str = attrs.field(init=False, default="")
     _thread: int = attrs.field(init=False, factory=get_ident)
@@ -85,7 +85,7 @@ class Caller:
     def __attrs_post_init__(self) -> None:
         random = self.graph.seams.random
         self._now = monotonic_here(self.graph.seams.clock)
-        self._checkpoint = anyio.lowlevel.checkpoint if running_loop() is None else partial(asyncio.sleep, 0)
+        self.checkpoint = anyio.lowlevel.checkpoint if running_loop() is None else partial(asyncio.sleep, 0)
         self.waits_for_others = any(node.remote for node in self.graph.nodes)
         self.waits_always = all(node.remote or node.below for node in self.graph.nodes)
         self.client = f"volume-{random.getrandbits(64):016x}"
@@ -155,7 +155,7 @@ class Caller:
             raise OSError(errno.ENOTCONN, self._ended)
         if get_ident() != self._thread:  # its answer would wake a task of the wrong loop, or none
             raise OSError(errno.EDEADLK, OTHER_LOOP)
-        await self._checkpoint()
+        await self.checkpoint()
         if self.graph.top.state is State.DOWN:
             await self.look_for_disks()
         self._fops, self._yield_at = 0, self._now() + SECONDS_BEFORE_YIELD

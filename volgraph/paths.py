@@ -2,7 +2,8 @@
 
 The gfids of directories are remembered by their paths. They decide nothing: they only say what to ask. With them the
 bricks can tell at once what stands at a whole path, however deep it is (`Translator.glance`), and a server in one round
-(`Translator.lookup_along`). Each brick looks at its disk for that, so nothing has to be forgotten when names change.
+(`Translator.glances`, or else `Translator.lookup_along`). Each brick looks at its disk for that, so nothing has to be
+forgotten when names change.
 """
 
 from __future__ import annotations
@@ -18,11 +19,12 @@ import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, fail
 from volgraph.graph.errors import errno_of
+from volgraph.graph.glances import NO_OBJECT, is_short
 from volgraph.graph.lazy_attrs import define
-from volgraph.graph.translator import NO_OBJECT
 
 from .caller import Caller
 from .errors import StrPath
+from .gathered_glances import GatheredGlances
 
 SYMLINKS_MAX = 40
 TARGET_BYTES_MAX = 4096
@@ -112,6 +114,10 @@ class Paths:
     caller: Caller
     _directories: dict[bytes, Gfid] = attrs.field(init=False, factory=lambda: {b"": ROOT_GFID})
     """The directory that was found last at a path below the root."""
+    _glances: GatheredGlances = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._glances = GatheredGlances(self.caller)
 
     def at_once(self, path: StrPath, follow: bool = False) -> Place | None:
         """The usual case, in few steps: a path of nothing but names, of which local bricks can tell at once what stands
@@ -130,7 +136,7 @@ class Paths:
         raw = as_bytes(path)
         if self.caller.owes_a_yield():
             await self.caller.yield_now()
-        place = self._told(raw, follow)
+        place = await self._asked(raw, follow) if self.caller.waits_for_others else self._told(raw, follow)
         if place is None:
             place = await self._walk(raw, follow or wants_directory(raw), False)
             if wants_directory(raw) and not place.found.is_dir:
@@ -147,7 +153,8 @@ class Paths:
         raw = as_bytes(path)
         if self.caller.owes_a_yield():
             await self.caller.yield_now()
-        return self._told(raw, follow) or await self._walk(raw, follow, file)
+        place = await self._asked(raw, follow) if self.caller.waits_for_others else self._told(raw, follow)
+        return place or await self._walk(raw, follow, file)
 
     async def _both(self, old: StrPath, new: StrPath) -> tuple[Place, Place]:
         """The places that two paths name. If a server has to be asked, both are looked for at the same time."""
@@ -162,6 +169,26 @@ class Paths:
         place = self._glance(path) if path else None
         if place is None or (follow and place.is_symlink):
             return None
+        return place
+
+    async def _asked(self, raw: bytes, follow: bool) -> Place | None:
+        """The same for a volume with servers: they are asked for the whole path, if they take that question.
+
+        They are not asked for a known directory. It bears a mark while names in it change, and then a lookup would have
+        to follow.
+        """
+        if not self._glances.are_taken:
+            return self._told(raw, follow)
+        path = plain(raw)
+        above, _, name = path.rpartition(b"/")
+        parent = self._directories.get(above)
+        if parent is None or path in self._directories or not is_short(path):
+            return None
+        iatt = await self._glances.at(parent, path)
+        if iatt is None or (follow and iatt.is_symlink):
+            return None
+        place = Place(parent, name, None if iatt is NO_OBJECT else iatt)
+        self._remember(path, place)
         return place
 
     def _glance(self, path: bytes) -> Place | None:

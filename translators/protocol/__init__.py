@@ -18,6 +18,7 @@ the server: calls the fops that its clients send
     session              one connection: handshake, calls in their turn, callbacks
     serving              one call: from its bytes to the fop, and back to the reply
     served_chain         several calls in one message
+    served_glances       what stands at several paths
     served_fds           the fds that a client has open
 
 where GlusterFS or a stack of mirrors needs a translation

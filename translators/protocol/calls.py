@@ -5,17 +5,20 @@ from __future__ import annotations
 import errno
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 import anyio
 
 from volgraph.graph import Buffer, Call, Fd, Outcome, ProtocolError, ReplyFuture, Translator, fail
 from volgraph.graph.chains import Step
+from volgraph.graph.glances import Paths
 from volgraph.graph.network import Connection
 from volgraph.graph.types import as_buffer
 
 from .wire import handshake, rpc
 from .wire.chain import CHAIN, encode_calls, read_results
+from .wire.glances import GLANCES, encode_paths, read_seen
 from .wire.handshake import Limits
 from .wire.procedures import BY_FOP, Procedure
 from .wire.records import Records
@@ -228,6 +231,14 @@ class Calls:
 
         pending = Pending(decode, self._now(), size=0)
         self._send_in_turn(pending, CHAIN, call, owner, body, b"")
+        return pending
+
+    def glances(self, call: Call, owner: bytes, paths: Paths) -> Pending:
+        """Ask what stands at these paths."""
+        body = encode_paths(call.xdata, paths)
+        self._check_size("glances", body)
+        pending = Pending(partial(read_seen, len(paths)), self._now(), size=0)
+        self._send_in_turn(pending, GLANCES, call, owner, body, b"")
         return pending
 
     def _check_size(self, what: str, body: bytes, payload: Buffer = b"") -> None:

@@ -15,6 +15,7 @@ import attrs
 from volgraph.graph import (
     EVERYTHING,
     NOW_NS,
+    Acknowledged,
     Buffer,
     Call,
     Capability,
@@ -36,6 +37,7 @@ from volgraph.graph import (
     ParentDown,
     ParentUp,
     ProtocolError,
+    ReadyReply,
     ReplyFuture,
     State,
     Translator,
@@ -49,6 +51,7 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.chains import Step
+from volgraph.graph.glances import Paths, Seen
 from volgraph.graph.missed import MISSED_KEY
 from volgraph.graph.seams import monotonic_here
 from volgraph.graph.translator import IN_SPEC
@@ -78,7 +81,7 @@ from .shared_lookups import SharedLookups
 from .silent_servers import QUICK_SECONDS, is_silent, note
 from .wire import handshake
 from .wire.listing import DOTS
-from .wire.procedures import BY_FOP, Procedure
+from .wire.procedures import ANONYMOUS, BY_FOP, Procedure
 from .wire.ways import PLACES_MAX, WAY_KEY, encode_way
 from .wire.xdr import Reader
 
@@ -527,9 +530,18 @@ class Client(Translator):
         pending = self._ready.fop(procedure, call, wire_owner(call), args, self._fds.number)
         if procedure.locks:
             self._follow_lock(procedure, call, args, pending)
-        elif procedure.fop == "flush":
-            self._fds.follow_flush(call, args[0], pending)
         return pending
+
+    @property
+    def takes_glances(self) -> bool:
+        return self._ready is not None and self._ready.limits.glances
+
+    def glances(self, call: Call, paths: Paths) -> Awaitable[Seen]:
+        if self._ready is None or not self._ready.limits.glances:
+            return Translator.glances(self, call, paths)
+        if call.groups and not self.send_gids:
+            call = attrs.evolve(call, groups=())
+        return self._ready.glances(call, wire_owner(call), paths)
 
     def lookup_along(self, call: Call, way: Way) -> Awaitable[LookedUp]:
         """One message, if the server understands it."""
@@ -608,6 +620,21 @@ class Client(Translator):
 
         pending.when_settled(answered)
         return future
+
+    def flush(self, call: Call, fd: Fd) -> Awaitable[Acknowledged]:
+        """Not sent if it could only release locks, and this client has never asked for one."""
+        if not self._fds.ever_locked and self._serves_a_brick and self._fds.number(fd) != ANONYMOUS:
+            return ReadyReply(Acknowledged())
+        pending = self._wind(BY_FOP["flush"], call, fd)
+        self._fds.follow_flush(call, fd, pending)
+        return pending
+
+    @property
+    def _serves_a_brick(self) -> bool:
+        """True if the server is up and has nothing to write back. Of GlusterFS that is known only in a cluster."""
+        if self._ready is None or self._ready.limits.known:
+            return self._ready is not None and self._ready.limits.flush_only_unlocks
+        return self.remote_port is None and OF_CLUSTER.fullmatch(self.name) is not None
 
     def release(self, fd: Fd) -> None:
         slot = self._fds.drop(fd)

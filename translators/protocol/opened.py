@@ -51,6 +51,8 @@ class OpenFds:
         self._strict_locks = strict_locks
         self._fds: dict[Fd, OpenFd] = {}
         self._locks = FdLocks()
+        self.ever_locked = False
+        """An fcntl lock was asked for, through any fd."""
 
     def __len__(self) -> int:
         return len(self._fds)
@@ -86,6 +88,7 @@ class OpenFds:
     def follow_lock(self, call: Call, fd: Fd, flock: Flock, answer: Pending) -> None:
         """Remember an fcntl lock from its grant to its unlock. If the connection ends before the answer, there is no
         lock: the server releases it, and the caller gets ENOTCONN."""
+        self.ever_locked = True
 
         def succeeded() -> None:
             if flock.type != LockType.UNLOCK and fd in self._fds:

@@ -40,11 +40,13 @@ from .opened import REOPENING
 from .served_chain import ServedChain
 from .served_fds import ServedFds
 from .served_files import make_file
+from .served_glances import answers_glances, serve_glances
 from .served_status import attached, tell_status
 from .served_ways import served_along
 from .told_changes import ToldChanges
 from .wire import dicts, rpc
 from .wire.chain import CHAIN
+from .wire.glances import GLANCES
 from .wire.listing import DOTS
 from .wire.procedures import PROCEDURES, RESULT, Procedure
 from .wire.rpc import Accept, CallHeader
@@ -86,10 +88,12 @@ class Serving:
     announced: AnnouncedNames = attrs.field(init=False, factory=AnnouncedNames)
     fds: ServedFds = attrs.field(init=False)
     names: NestedNames | None = attrs.field(init=False)
+    answers_glances: bool = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self.fds = ServedFds(self.volume.release)
         self.names = nested_names(self.volume)
+        self.answers_glances = self.names is None and answers_glances(self.volume)
         attached.setdefault(self.volume, {})[self.client] = set()
 
     def end(self) -> None:
@@ -107,6 +111,8 @@ class Serving:
         if procedure is None:
             if header.procedure == CHAIN:
                 ServedChain(self, header).begin(reader)
+            elif header.procedure == GLANCES:
+                serve_glances(self, header, reader)
             elif header.procedure:
                 self.send((rpc.reply(header.xid, 0, Accept.PROCEDURE_UNKNOWN),))
             else:
@@ -124,6 +130,11 @@ class Serving:
                 self._succeed(header.xid, procedure, args, answer.value)
             elif answer is not None:
                 self._reply_later(header.xid, procedure, args, answer)
+
+    def caller(self, header: CallHeader) -> Call | None:
+        """The caller of a call that opens nothing. None: its credential is of an unknown kind."""
+        call = rpc.read_credential(header, self.client)
+        return _by(self.process, call) if call is not None and self.process is not None and self.process.uid else call
 
     def wind(self, header: CallHeader, procedure: Procedure, reader: Reader, args: list[Any]) -> Awaitable[Any] | None:
         """Call the fop. `args` becomes its arguments. None if the call is answered already."""

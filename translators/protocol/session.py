@@ -251,7 +251,14 @@ class Session:
         self._records.limit = self._server.record_size_max
         self._state_told = _state_of(volume)
         limits = handshake.Limits(
-            self._server.record_size_max, FDS_MAX, chain=True, ways=True, brief=True, contents=volume.whole_files
+            self._server.record_size_max,
+            FDS_MAX,
+            chain=True,
+            ways=True,
+            brief=True,
+            contents=volume.whole_files,
+            glances=self.serving.answers_glances,
+            flush_only_unlocks=volume.flush_only_unlocks,
         )
         answer = {
             "ERROR": "Success",

@@ -141,6 +141,7 @@ def count_messages(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 @pytest.mark.parametrize("knows_ways", [True, False], ids=["volgraph", "as GlusterFS"])
 def test_a_path_costs_one_message_to_each_copy(knows_ways: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Memory, "takes_glances", False)
     if not knows_ways:
         monkeypatch.setattr(handshake, "WAYS_KEY", "another-key")
         monkeypatch.setattr(handshake.Limits, "from_options", lambda answered: handshake.Limits())

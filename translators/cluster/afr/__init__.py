@@ -32,6 +32,7 @@ reads: how a read finds a good copy
     strict               the copies that a quorum agrees on, for strict reads
     choice               which of several good copies is read
     glancing             what stands at a path, if all copies are good and say the same
+    glances              the same for several paths, where other clients use the copies, too
     along_a_way          a whole path, with one question to each copy
     lookup, votes        the object at a name, and which copies decide if they differ
     usual_answer         the same where nothing is to be judged

@@ -59,6 +59,7 @@ from .locks.open_files import NOT_FOR_CHILDREN, Missing, OpenFd
 from .on_record import record_of_another
 from .own_keys import hide_own, refuse_hidden, refuse_own, without_own
 from .reads.along_a_way import lookup_along
+from .reads.glances import glances, takes_glances
 from .reads.glancing import glance
 from .reads.inspecting import nothing_is_marked
 from .reads.joined_listing import Ask, Compare, JoinedListing
@@ -97,6 +98,11 @@ class Afr(Assembly):
     # --- names -------------------------------------------------------------------------------------------------
 
     glance = glance
+    glances = glances
+
+    @property
+    def takes_glances(self) -> bool:
+        return takes_glances(self)
 
     async def lookup_along(self, call: Call, way: Way) -> LookedUp:
         return await lookup_along(self, call, way)

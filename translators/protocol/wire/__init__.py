@@ -10,6 +10,7 @@ To be read in this order:
     records       how messages are marked off in a stream
     rpc           their headers: the program, the caller, and whether the call was carried out
     chain         several file operations in one message, between clients and servers of volgraph
+    glances       what stands at several paths, between the same
     handshake     the messages that are no file operations: attach, ping, fetch a spec, callbacks
 
     xdr           the encoding below all of them

@@ -56,7 +56,8 @@ DIGITS_MAX = 19
 COMING_UP_KEY = "volgraph-coming-up"
 RECORD_BYTES_KEY, OPEN_FDS_KEY = "volgraph-record-size-max", "volgraph-open-fds-max"
 CHAIN_KEY, WAYS_KEY, BRIEF_KEY = "volgraph-chain", "volgraph-ways", "volgraph-brief"
-CONTENTS_KEY = "volgraph-contents"
+CONTENTS_KEY, GLANCES_KEY = "volgraph-contents", "volgraph-glances"
+FLUSH_KEY = "volgraph-flush-only-unlocks"
 
 PONG = RESULT.pack(0, 0) + WORD.pack(0)
 
@@ -157,6 +158,10 @@ class Limits:
     """The server leaves out attributes that a caller does not need (see `rpc.BRIEF`)."""
     contents: bool = False
     """A `mknod` may bring the contents of the file (see `graph/whole_files.py`)."""
+    glances: bool = False
+    """The server takes the message `glances` (see `wire/glances.py`)."""
+    flush_only_unlocks: bool = False
+    """See `Translator.flush_only_unlocks`."""
 
     @property
     def known(self) -> bool:
@@ -171,12 +176,15 @@ class Limits:
             WAYS_KEY: int(self.ways),
             BRIEF_KEY: int(self.brief),
             CONTENTS_KEY: int(self.contents),
+            GLANCES_KEY: int(self.glances),
+            FLUSH_KEY: int(self.flush_only_unlocks),
         }
 
     @classmethod
     def from_options(cls, answered: Mapping[str, bytes]) -> Limits:
         record_bytes, open_fds = (_number(dicts.old_text(answered, key)) for key in (RECORD_BYTES_KEY, OPEN_FDS_KEY))
-        knows = (dicts.old_text(answered, key) == "1" for key in (CHAIN_KEY, WAYS_KEY, BRIEF_KEY, CONTENTS_KEY))
+        extensions = (CHAIN_KEY, WAYS_KEY, BRIEF_KEY, CONTENTS_KEY, GLANCES_KEY, FLUSH_KEY)
+        knows = (dicts.old_text(answered, key) == "1" for key in extensions)
         return cls(record_bytes, open_fds, *knows)
 
 

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
+
 import attrs
+
+from volgraph.graph import Call
+from volgraph.graph.glances import Paths, Seen, by_lookups
 
 from . import attributes, contents, listing, locking, names, xattrs
 from .node import MemoryNode
@@ -31,8 +36,19 @@ class Memory(MemoryNode):
     refuses_others = True
 
     @property
+    def flush_only_unlocks(self) -> bool:
+        return True
+
+    @property
     def whole_files(self) -> bool:
         return True
+
+    @property
+    def takes_glances(self) -> bool:
+        return True
+
+    def glances(self, call: Call, paths: Paths) -> Awaitable[Seen]:
+        return by_lookups(self.lookup, call, paths)
 
     # Each fop is a function with `self`, in the file that is named here. In this class it is a method like any other: a
     # call costs nothing more, and a subclass may override it.

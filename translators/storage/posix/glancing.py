@@ -9,7 +9,8 @@ disk. The kernel is asked:
 The gfid of a file is the one that a lookup has learnt for its inode. A directory is the one that was remembered at the
 path, if it has the same inode.
 
-No extended attribute is read, and nothing is repaired. Whatever does not fit is left to a lookup.
+A `glance` reads no extended attribute, and repairs nothing. Whatever does not fit is left to a lookup. `glances` also
+reads the marks, as other clients set them, and looks up what it does not remember.
 """
 
 from __future__ import annotations
@@ -18,10 +19,12 @@ from functools import lru_cache
 
 import attrs
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Iatt, Loc
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, ReadyReply
+from volgraph.graph.glances import NO_OBJECT, Paths, Seen, any_mark, by_lookup, by_lookups
 from volgraph.graph.lazy_attrs import define
-from volgraph.graph.translator import NO_OBJECT
 
+from ..heal_index import AFR_PREFIX
+from ..leaf import is_pattern
 from ..name_rules import RESERVED_IN_ROOT
 from . import access_checks
 from .brick import Brick
@@ -52,11 +55,7 @@ class Glancing:
                 return self.times.shown(Iatt(ROOT_GFID, brick.disk.fstat(brick.root_fd)))
             above = path[: -len(loc.name) - 1]
             if above:
-                # The kernel names no symlink here, and no place where the directory was once.
-                place = brick.disk.readlink(_link_to(brick.directory(loc.parent)))
-                if place != self._root + above:
-                    if not place.startswith(self._root):
-                        brick.when_astray()
+                if not self._stands_at(brick, loc.parent, above):
                     return None
             elif loc.name == RESERVED_IN_ROOT or loc.parent != ROOT_GFID:
                 return None
@@ -76,12 +75,60 @@ class Glancing:
         except OSError:
             return None
 
+    def glances(self, call: Call, paths: Paths) -> ReadyReply[Seen]:
+        """See `Translator.glances`. The place of each directory is checked once."""
+        brick, marks = self.node.brick, frozenset(call.xdata or ())
+        if self.node.works_apart:
+            return ReadyReply([None] * len(paths))
+        is_plain = _are_marks(marks) and (not call.uid or access_checks.exempt(brick, call))
+        if not is_plain or (brick is not self._brick and not self._knows(brick)):
+            return by_lookups(self.node.lookup, call, paths)
+        seen: list[Iatt | None] = []
+        checked = {(ROOT_GFID, b"")}
+        for parent, path in paths:
+            above, _, name = path.rpartition(b"/")
+            try:
+                if (parent, above) not in checked and not (above and self._stands_at(brick, parent, above)):
+                    seen.append(None)
+                    continue
+                checked.add((parent, above))
+                seen.append(self._known_file(brick, path, marks) or by_lookup(self.node.lookup, call, parent, name))
+            except OSError:
+                seen.append(None)
+        return ReadyReply(seen)
+
+    def _known_file(self, brick: Brick, path: bytes, marks: frozenset[str]) -> Iatt | None:
+        """The file at a path, if its gfid is remembered and it bears none of these marks."""
+        try:
+            st = brick.disk.stat(path, dir_fd=brick.root_fd, follow_symlinks=False)
+        except FileNotFoundError:
+            return None
+        gfid = brick.remembered(st) if st.st_dev == brick.device else None
+        if gfid is None or (marks and any_mark(brick.metadata.some(gfid, self._root + path, marks).values())):
+            return None
+        return self.times.shown(Iatt(gfid, st, 1))
+
+    def _stands_at(self, brick: Brick, directory: Gfid, path: bytes) -> bool:
+        """Is the directory at this path now? The kernel names no symlink, and no place where it was once."""
+        place = brick.disk.readlink(_link_to(brick.directory(directory)))
+        if place == self._root + path:
+            return True
+        if not place.startswith(self._root):
+            brick.when_astray()
+        return False
+
     def _knows(self, brick: Brick) -> bool:
         """The brick was opened anew, perhaps on another disk. False: a lookup has to find its times first."""
         if self.node.works_apart or not self.times.known_of(brick):
             return False
         self._brick, self._root = brick, brick.disk.readlink(_link_to(brick.root_fd)).rstrip(b"/") + b"/"
         return True
+
+
+@lru_cache(maxsize=64)
+def _are_marks(keys: frozenset[str]) -> bool:
+    """Other keys need the checks of a lookup."""
+    return all(key.startswith(AFR_PREFIX) and key.isprintable() and not is_pattern(key) for key in keys)
 
 
 @lru_cache(maxsize=1024)

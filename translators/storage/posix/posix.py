@@ -37,6 +37,7 @@ from volgraph.graph import (
     XattropKind,
     Xattrs,
 )
+from volgraph.graph.glances import Paths, Seen
 
 from .attributes import AttributeFops
 from .brick import Brick
@@ -161,6 +162,10 @@ class Posix(PosixLife):
         return not self._on_worker
 
     @property
+    def flush_only_unlocks(self) -> bool:
+        return True
+
+    @property
     def whole_files(self) -> bool:
         return (self._opened is None or self._opened.links) and self.times.never_existed
 
@@ -168,6 +173,13 @@ class Posix(PosixLife):
 
     def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
         return self.glancing.glance(call, loc, path)
+
+    @property
+    def takes_glances(self) -> bool:
+        return not self._on_worker
+
+    def glances(self, call: Call, paths: Paths) -> Awaitable[Seen]:
+        return self.glancing.glances(call, paths)
 
     @property
     def plain_brick(self) -> Brick | None:

@@ -1,0 +1,55 @@
+"""The message `glances`: what stands at several paths (see `graph/glances.py`).
+
+GlusterFS has no such message. A client sends it only if the server has said, when the client attached, that it takes
+it (`handshake.GLANCES_KEY`).
+
+    request    xdata; the gfids of the directories, as one value; the paths with a NUL between them, as one value
+    reply      for each path, attributes as in any reply. All zeros: no answer. `FREE`: the name is free
+"""
+
+from __future__ import annotations
+
+import re
+
+from volgraph.graph import NULL_GFID, Gfid, ProtocolError, Xdata
+from volgraph.graph.glances import NO_OBJECT, PATH_BYTES_MAX, PATHS_MAX, Paths, Seen, is_short
+
+from . import dicts
+from . import iatt as iatts
+from .iatt import IATT_BYTES
+from .xdr import Reader, opaque
+
+GLANCES = 1025
+"""The number of the procedure, behind that of `chain`."""
+GFID_BYTES = 16
+FREE = NULL_GFID + b"\xff" * (IATT_BYTES - GFID_BYTES)
+NO_NAME = re.compile(rb"[\0/]\.{0,2}[\0/]")
+"""An empty name, `.` or `..`, in paths that have a NUL at both ends."""
+
+
+def encode_paths(xdata: Xdata | None, paths: Paths) -> bytes:
+    parents, names = zip(*paths, strict=True)
+    return dicts.encode(xdata) + opaque(b"".join(parents)) + opaque(b"\0".join(names))
+
+
+def read_paths(reader: Reader) -> tuple[Xdata | None, Paths]:
+    xdata = dicts.decode(reader)
+    parents, joined = reader.opaque(PATHS_MAX * GFID_BYTES), reader.opaque(PATHS_MAX * (PATH_BYTES_MAX + 1))
+    reader.done()
+    names = joined.split(b"\0")
+    if len(parents) != len(names) * GFID_BYTES or NO_NAME.search(b"\0%b\0" % joined):
+        raise ProtocolError("paths without their directories, or with more than names in them")
+    if not all(map(is_short, names)):
+        raise ProtocolError("a path that is too long")
+    return xdata, [(Gfid(parents[at * GFID_BYTES : (at + 1) * GFID_BYTES]), path) for at, path in enumerate(names)]
+
+
+def encode_seen(seen: Seen) -> bytes:
+    return b"".join([FREE if iatt is NO_OBJECT else iatts.pack(iatt) for iatt in seen])
+
+
+def read_seen(count: int, reader: Reader) -> Seen:
+    raw = reader.take(count * IATT_BYTES)
+    reader.done()
+    parts = [raw[at : at + IATT_BYTES] for at in range(0, len(raw), IATT_BYTES)]
+    return [iatts.unpack(part) if part[:16] != NULL_GFID else NO_OBJECT if part == FREE else None for part in parts]
