@@ -12,7 +12,20 @@ from typing import TypeAlias
 
 import attrs
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, XattropKind, Xattrs, fan_out, wind
+from volgraph.graph import (
+    ROOT_GFID,
+    ROOT_LOC,
+    Call,
+    Gfid,
+    Iatt,
+    Loc,
+    Translator,
+    XattropKind,
+    Xattrs,
+    fail,
+    fan_out,
+    wind,
+)
 from volgraph.graph.missed import (
     EVERY_COPY,
     LACKED,
@@ -165,10 +178,16 @@ async def read_record(node: Translator, call: Call, gfid: Gfid) -> list[Missed]:
 
 
 async def _list(node: Translator, call: Call, gfid: Gfid) -> Loc:
-    """The directory in which a brick of GlusterFS lists the names of `gfid` that a copy has missed."""
+    """The directory in which a brick of GlusterFS lists the names of `gfid` that a copy has missed. ENOENT: there
+    is none."""
     lists = Gfid((await node.getxattr(call, ROOT_LOC, ENTRY_CHANGES_KEY)).values[ENTRY_CHANGES_KEY])
     place = Loc(parent=lists, name=gfid.text.encode())
-    return attrs.evolve(place, gfid=(await node.lookup(call, place)).iatt.gfid)
+    try:
+        return attrs.evolve(place, gfid=(await node.lookup(call, place)).iatt.gfid)
+    except OSError as error:
+        if error.errno == errno.EPERM:  # a server of volgraph's first release, which keeps no such list
+            raise fail(errno.ENOENT, gfid.text) from error
+        raise
 
 
 async def forget_list(node: Translator, call: Call, gfid: Gfid) -> None:

@@ -1,0 +1,50 @@
+"""A mirror with a copy on a server of the first release, whose brick keeps no record of missed names."""
+
+import errno
+
+import anyio
+import pytest
+
+import volgraph
+from volgraph import testing
+from volgraph.graph import ChildDown, ChildUp, Translator, fail
+from volgraph.graph.missed import MISSED_KEY
+from volgraph.translators import Afr, Memory
+from volgraph.translators.storage.heal_index import INDEX_OF_GFID
+
+
+class FirstRelease(Translator):
+    """It names GlusterFS's index of changed names, and refuses a lookup in it."""
+
+    async def getxattr(self, call, loc, name):
+        if name == MISSED_KEY:
+            raise fail(errno.ENODATA, name)
+        return await self.child.getxattr(call, loc, name)
+
+    async def lookup(self, call, loc):
+        if loc.parent in INDEX_OF_GFID:
+            raise fail(errno.EPERM, loc.name)
+        return await self.child.lookup(call, loc)
+
+
+@pytest.mark.parametrize("away", ["old", "new"])
+def test_it_is_healed_and_has_a_status(away):
+    async def main():
+        disks = {name: Memory(name) for name in ("old", "new")}
+        mirror = Afr("mirror", [FirstRelease("server", [disks["old"]]), disks["new"]], self_heal_daemon=False)
+        async with volgraph.open(mirror, seams=testing.simulated(1)) as vol:
+            await vol.mkdir("/d")
+            await anyio.sleep(10)
+            disks[away].rise(ChildDown(disks[away], "away"))
+            await vol.write_bytes("/d/f", b"missed")
+            disks[away].rise(ChildUp(disks[away]))
+            await anyio.sleep(10)
+
+            await vol.health()
+            assert (await vol.heal(verify=True)).clean
+
+            other = disks["new" if away == "old" else "old"]
+            other.rise(ChildDown(other, "away"))
+            assert await vol.read_bytes("/d/f") == b"missed"
+
+    testing.run(main, seed=1)
