@@ -111,11 +111,11 @@ class Glancing:
     def _stands_at(self, brick: Brick, directory: Gfid, path: bytes) -> bool:
         """Is the directory at this path now? The kernel names no symlink, and no place where it was once."""
         place = brick.disk.readlink(_link_to(brick.directory(directory)))
-        if place == self._root + path:
-            return True
-        if not place.startswith(self._root):
-            brick.when_astray()
-        return False
+        if place != self._root + path:
+            if not place.startswith(self._root):
+                brick.when_astray()
+            return False
+        return True
 
     def _knows(self, brick: Brick) -> bool:
         """The brick was opened anew, perhaps on another disk. False: a lookup has to find its times first."""
