@@ -25,7 +25,7 @@ To be read in this order:
     hearing                     what a client hears of the changes of others
     inodes                      the state that a translator keeps for each object
     render                      pictures of a graph
-    lazy_attrs                  classes of plain fields, which cost little to import
+    lazy_attrs, first_objects   classes of plain fields, which cost little to import
 """
 
 from .answers import Answers, Fop, Outcome, fan_out, wind

@@ -9,13 +9,12 @@ from types import TracebackType
 from typing import TYPE_CHECKING, TypeVar
 
 import anyio
-import attrs
 
 from .branch import Branch, TasksOfBranch
 from .errors import fail
 from .fops import FOPS
 from .futures import ReplyFuture
-from .lazy_attrs import define
+from .lazy_attrs import define, field
 from .missing_replies import watched
 from .seams import Seams
 from .shortcuts import PASSING_BY
@@ -126,23 +125,23 @@ class Graph:
     """
 
     top: Translator
-    seams: Seams = attrs.field(factory=Seams)
-    warnings: list[str] = attrs.field(factory=list)
-    tasks: Tasks = attrs.field(factory=Tasks, init=False)
-    nodes: list[Translator] = attrs.field(init=False)
-    entered: bool = attrs.field(default=False, init=False)
+    seams: Seams = field(factory=Seams)
+    warnings: list[str] = field(factory=list)
+    tasks: Tasks = field(factory=Tasks, init=False)
+    nodes: list[Translator] = field(init=False)
+    entered: bool = field(default=False, init=False)
     """Before, nothing outside the program is touched: a spec can be linked, and checked, on any machine."""
-    has_door: bool = attrs.field(default=False, init=False)
+    has_door: bool = field(default=False, init=False)
     """Other programs may use this graph. Set before the graph is entered: the locks of its disks say so."""
-    brief: bool = attrs.field(default=False, init=False)
+    brief: bool = field(default=False, init=False)
     """The program ends as soon as its one command is done."""
-    patient: bool = attrs.field(default=False, init=False)
+    patient: bool = field(default=False, init=False)
     """The program has said how long it waits, and has not heard from all yet: servers may still start."""
-    spec: Spec | None = attrs.field(default=None, init=False)
+    spec: Spec | None = field(default=None, init=False)
     """What another process needs to open the same volume. None: the graph has classes that only this program knows."""
-    _started: list[Translator] = attrs.field(factory=list, init=False)
-    _top_spoke: ReplyFuture[None] = attrs.field(factory=ReplyFuture, init=False)
-    _watchers: list[ReplyFuture[None]] = attrs.field(factory=list, init=False)
+    _started: list[Translator] = field(factory=list, init=False)
+    _top_spoke: ReplyFuture[None] = field(factory=ReplyFuture, init=False)
+    _watchers: list[ReplyFuture[None]] = field(factory=list, init=False)
 
     def __attrs_post_init__(self) -> None:
         self.nodes = children_first(self.top)

@@ -1,8 +1,9 @@
-"""`define` and `frozen`: the decorators of attrs, with their work put off until a class is used.
+"""`define`, `frozen` and `field`: those of attrs, with their work put off until a class is used.
 
 attrs writes the methods of a class as source and compiles them, which takes half a millisecond for each class. A
 command imports 160 classes, and uses half of them. So here a class gets the methods of attrs when one of them is first
-needed. It differs in nothing else. Options of translators are declared with attrs itself.
+needed, and its first objects do without them (`first_objects`). It differs in nothing else.
+Options of translators are declared with attrs itself.
 """
 
 from __future__ import annotations
@@ -12,13 +13,19 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
+from .first_objects import Field, can_fill, fill
+
 if TYPE_CHECKING:  # type checkers know what these do
     from attrs import define as define
+    from attrs import field as field
     from attrs import frozen as frozen
 
-FIRST = ("__init__", "__attrs_attrs__", "__match_args__", "__getstate__", "__setstate__")
+FIRST = ("__attrs_attrs__", "__match_args__", "__getstate__", "__setstate__")
 APART = ("__repr__", "__eq__", "__hash__")
 """Made only when one of them is needed: few classes are printed or compared, and these take longest to compile."""
+OF_FROZEN = ("__setattr__", "__delattr__")
+FIRST_OBJECTS = 30
+"""So many objects are filled field by field. That takes less time than to compile an `__init__`."""
 
 
 class _Later:
@@ -34,11 +41,35 @@ class _Later:
 
     def __get__(self, instance: object, _: type | None = None) -> Any:
         how = self.how if self.name in APART else {**self.how, "eq": False, "repr": False}
+        for name, value in list(vars(self.written).items()):
+            if isinstance(value, Field):
+                setattr(self.written, name, attrs.field(**value))
         made = vars(attrs.define(self.written, **how))
         for name in made.keys() - vars(self.written).keys() - {"__slots__"}:
             if name.startswith("__"):  # others are fields
                 setattr(self.cls, name, made[name])
-        return getattr(self.cls if instance is None else instance, self.name)
+        made_now = vars(self.cls)[self.name]
+        return made_now.__get__(instance, self.cls) if callable(made_now) else made_now
+
+
+class _LaterInit(_Later):
+    """Stands for `__init__`, and fills the first objects itself."""
+
+    __slots__ = ("fields", "left")
+
+    def __init__(self, written: type, how: dict[str, Any], fields: dict[str, Field]) -> None:
+        super().__init__(written, how)
+        self.fields, self.left = fields, FIRST_OBJECTS
+
+    def __get__(self, instance: object, _: type | None = None) -> Any:
+        if instance is not None and self.left > 0 and can_fill(self.cls, self.fields):
+            self.left -= 1
+            return partial(self._fill, instance)
+        return super().__get__(instance)
+
+    def _fill(self, instance: object, /, *args: object, **named: object) -> None:
+        if not fill(instance, self.fields, args, named):
+            super().__get__(instance)(*args, **named)  # which says what is wrong
 
 
 def _define(cls: type | None = None, *, frozen: bool = False, eq: bool = True, repr: bool = True) -> Any:
@@ -47,11 +78,14 @@ def _define(cls: type | None = None, *, frozen: bool = False, eq: bool = True, r
     if cls is None:
         return partial(_define, **how)
     body = dict(vars(cls))
-    fields = [name for name, kind in cls.__annotations__.items() if not kind.startswith("ClassVar")]
-    for name in (*fields, "__dict__"):
-        body.pop(name, None)
+    body.pop("__dict__", None)
+    fields = {name: Field() for name, kind in cls.__annotations__.items() if not kind.startswith("ClassVar")}
+    for name in fields.keys() & body.keys():
+        value = body.pop(name)
+        fields[name] = value if isinstance(value, Field) else Field(default=value)
     slots = (*fields, "__weakref__") if body.pop("__weakref__", None) else fields
-    later: dict[str, Any] = {name: _Later(cls, how) for name in (*FIRST, *["__repr__"] * repr, *["__eq__"] * eq)}
+    methods = (*FIRST, *OF_FROZEN * frozen, *["__repr__"] * repr, *["__eq__"] * eq)
+    later: dict[str, Any] = {name: _Later(cls, how) for name in methods} | {"__init__": _LaterInit(cls, how, fields)}
     if eq:
         later["__hash__"] = _Later(cls, how) if frozen else None
     later |= {"__slots__": tuple(slots), "__qualname__": cls.__qualname__}
@@ -65,4 +99,4 @@ def _define(cls: type | None = None, *, frozen: bool = False, eq: bool = True, r
 
 
 if not TYPE_CHECKING:
-    define, frozen = _define, partial(_define, frozen=True)
+    define, frozen, field = _define, partial(_define, frozen=True), Field

@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-import attrs
-
 from volgraph.volspec import Option, Problem, Spec, SpecError, Volume, Word
 from volgraph.volspec.errors import PROBLEMS_MAX
 
 from . import options
 from .checks import Capabilities, capabilities, children_allowed, problems_of
 from .graph import Graph, children_first
-from .lazy_attrs import define
+from .lazy_attrs import define, field
 from .registry import KEEPERS_OF_DATA, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
 from .seams import Seams
 from .translator import Translator
@@ -75,12 +73,12 @@ class _Linker:
     types: Types
     flawed: frozenset[str] = frozenset()
     """Volumes that could be read in part only: an option that seems absent there may have been written."""
-    nodes: dict[str, Translator] = attrs.field(factory=dict)
-    known: dict[Translator, Capabilities] = attrs.field(factory=dict)
+    nodes: dict[str, Translator] = field(factory=dict)
+    known: dict[Translator, Capabilities] = field(factory=dict)
     """What each node can do."""
-    problems: list[Problem] = attrs.field(factory=list)
-    warnings: list[str] = attrs.field(factory=list)
-    without_effect: list[tuple[str, str]] = attrs.field(factory=list)
+    problems: list[Problem] = field(factory=list)
+    warnings: list[str] = field(factory=list)
+    without_effect: list[tuple[str, str]] = field(factory=list)
     """The name of a volume, and a warning for the person who wrote it. A program that hands out specs, as glusterd
     does, writes dozens of such options, and nobody could do anything about them."""
 

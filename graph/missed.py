@@ -28,7 +28,7 @@ from hashlib import blake2s
 import attrs
 
 from .errors import fail
-from .lazy_attrs import frozen
+from .lazy_attrs import field, frozen
 from .types import NULL_GFID, Gfid, Iatt
 
 MISSED_KEY = "volgraph.missed"
@@ -73,7 +73,7 @@ class Stood:
     mtime_ns: int = 0
     changed: tuple[int, int] | None = None
     """The size and the time that the file has if the copy did not miss the change after all: its answer was lost."""
-    others: tuple[Stood, ...] = attrs.field(default=(), eq=False)
+    others: tuple[Stood, ...] = field(default=(), eq=False)
     """What other witnesses have on record. One that was away while the copy was healed still has an earlier state, and
     nothing tells which witness that is. These are not stored."""
 

@@ -9,7 +9,6 @@ types and their text forms are GlusterFS's.
 
 from __future__ import annotations
 
-import difflib
 import fnmatch
 import os
 import re
@@ -117,6 +116,8 @@ def _declared(cls: type[Translator]) -> Iterator[Option]:
 
 def nearest(word: str, known: Sequence[str]) -> str | None:
     """The known word that is most like `word`, for hints; None if none is similar."""
+    import difflib  # here: only a mistake needs it
+
     found = difflib.get_close_matches(word[:64], known, n=1, cutoff=0.6)
     return found[0] if found else None
 

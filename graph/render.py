@@ -5,7 +5,6 @@ No function here is recursive: specs may be deep.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -94,6 +93,8 @@ def dot(top: Translator) -> str:
 
 def as_json(top: Translator) -> str:
     """The top's name and every node, children first: name, type, options that are not at their default, children."""
+    import json  # here: every command imports this module, and few need that one
+
     nodes = [
         {
             "name": node.name,

@@ -11,11 +11,10 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Protocol, TypeVar
 
 import anyio
-import attrs
 
 from .disk import Disk
 from .futures import ReplyFuture, running_loop
-from .lazy_attrs import define
+from .lazy_attrs import define, field
 from .network import Network
 from .pool import Pool
 from .sockets import Sockets
@@ -85,13 +84,13 @@ class Blocking(Protocol):
 
 @define(eq=False)
 class Seams:
-    clock: Clock = attrs.field(factory=Clock)
-    random: random.Random = attrs.field(factory=random.SystemRandom)
-    blocking: Blocking = attrs.field(factory=Pool)
-    network: Network = attrs.field(factory=Sockets)
+    clock: Clock = field(factory=Clock)
+    random: random.Random = field(factory=random.SystemRandom)
+    blocking: Blocking = field(factory=Pool)
+    network: Network = field(factory=Sockets)
 
-    _near: int = attrs.field(init=False, default=0)
-    _near_left: int = attrs.field(init=False, default=0)
+    _near: int = field(init=False, default=0)
+    _near_left: int = field(init=False, default=0)
 
     def new_gfid(self) -> Gfid:
         """A new random gfid, in the form of a version 4 UUID.

@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeAlias
 
 import attrs
 
-from .lazy_attrs import define
+from .lazy_attrs import define, field
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 """Contents of a file on their way to or from a brick. Translators pass them on without a copy."""
@@ -235,7 +235,7 @@ class Fd:
     gfid: Gfid = NULL_GFID
     flags: int = 0
     is_dir: bool = False
-    slots: dict[object, Any] = attrs.field(factory=dict, repr=False)
+    slots: dict[object, Any] = field(factory=dict, repr=False)
 
 
 @define(eq=False)

@@ -16,12 +16,11 @@ from weakref import ref
 
 import anyio
 import anyio.lowlevel
-import attrs
 
 from volgraph.graph import Call, Fd, Graph, ReadyReply, ReplyFuture, State, Translator, Xdata, started
 from volgraph.graph.errors import CopiesDiffer, with_errno
 from volgraph.graph.futures import running_loop
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.seams import monotonic_here
 
 from .attaching import owner_of
@@ -63,23 +62,23 @@ class Caller:
     umask: int
     label: str = ""
     """Errors name `label:path`; without a label they name the path alone."""
-    client: str = attrs.field(init=False)
-    call: Call = attrs.field(init=False)
-    waits_for_others: bool = attrs.field(init=False)
+    client: str = field(init=False)
+    call: Call = field(init=False)
+    waits_for_others: bool = field(init=False)
     """Another process answers some of the fops, and each answer takes its time."""
-    waits_always: bool = attrs.field(init=False)
+    waits_always: bool = field(init=False)
     """Other processes answer all of them. Then other tasks run while a fop waits."""
-    files: dict[Fd, ref[File]] = attrs.field(init=False, factory=dict)
+    files: dict[Fd, ref[File]] = field(init=False, factory=dict)
     """The open files. Python calls `forget` if it collects one of them."""
-    forgotten: deque[tuple[Call, Fd]] = attrs.field(init=False, factory=deque)
+    forgotten: deque[tuple[Call, Fd]] = field(init=False, factory=deque)
     """The fds of files that Python collected before they were closed, each with the call that owns its locks."""
-    _fops: int = attrs.field(init=False, default=0)
-    _yield_at: float = attrs.field(init=False, default=0.0)
-    _now: Callable[[], float] = attrs.field(init=False)
-    checkpoint: Callable[[], Awaitable[None]] = attrs.field(init=False)
+    _fops: int = field(init=False, default=0)
+    _yield_at: float = field(init=False, default=0.0)
+    _now: Callable[[], float] = field(init=False)
+    checkpoint: Callable[[], Awaitable[None]] = field(init=False)
     """Lets other tasks run. anyio would find out each time which loop this is."""
-    _ended: str = attrs.field(init=False, default="")
-    _thread: int = attrs.field(init=False, factory=get_ident)
+    _ended: str = field(init=False, default="")
+    _thread: int = field(init=False, factory=get_ident)
     """The thread of the event loop."""
 
     def __attrs_post_init__(self) -> None:

@@ -14,11 +14,9 @@ from functools import partial
 from typing import TypeVar
 from weakref import WeakSet
 
-import attrs
-
 from volgraph.graph import Translator
 from volgraph.graph.futures import running_loop
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.options import options_of
 from volgraph.graph.render import options_set
 
@@ -50,7 +48,7 @@ class Opened:
     volume: VolumeSync
     version: object
     meaning: object
-    users: WeakSet[object] = attrs.field(init=False, factory=WeakSet)
+    users: WeakSet[object] = field(init=False, factory=WeakSet)
     """Calls and transactions that are under way."""
 
     def is_closed(self, if_unused: bool = False) -> bool:
@@ -75,10 +73,10 @@ class SharedVolume:
     top: str | None
     wait: float | None
     params: Mapping[str, str | int]
-    _opened: list[Opened] = attrs.field(init=False, factory=list)
+    _opened: list[Opened] = field(init=False, factory=list)
     """The newest comes last. Those before it are of an earlier state of the spec, and still in use."""
-    _opening: threading.Lock = attrs.field(init=False, factory=threading.Lock)
-    _unfinished: list[Callable[[], bool]] = attrs.field(init=False, factory=list)
+    _opening: threading.Lock = field(init=False, factory=threading.Lock)
+    _unfinished: list[Callable[[], bool]] = field(init=False, factory=list)
 
     @property
     def words(self) -> SpecWords:

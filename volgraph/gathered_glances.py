@@ -6,11 +6,9 @@ loop, and takes along the questions that come meanwhile. So no answer is older t
 
 from __future__ import annotations
 
-import attrs
-
 from volgraph.graph import Gfid, Iatt, ReplyFuture
 from volgraph.graph.glances import PATHS_MAX, Paths, Seen
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .caller import Caller
 
@@ -20,11 +18,11 @@ NO_ANSWERS: Seen = [None] * PATHS_MAX
 @define(eq=False)
 class GatheredGlances:
     caller: Caller
-    _callers: int = attrs.field(init=False, default=0)
+    _callers: int = field(init=False, default=0)
     """How many are waiting for their answers."""
-    _unsent: list[tuple[Gfid, bytes]] | None = attrs.field(init=False, default=None)
+    _unsent: list[tuple[Gfid, bytes]] | None = field(init=False, default=None)
     """The questions that will leave next."""
-    _answers: ReplyFuture[Seen] = attrs.field(init=False)
+    _answers: ReplyFuture[Seen] = field(init=False)
     """The answers to these."""
 
     @property

@@ -16,11 +16,10 @@ from typing import Any, TypeAlias
 from weakref import WeakSet
 
 import anyio
-import attrs
 
 from volgraph.graph import Graph, ReplyFuture, Translator
 from volgraph.graph.futures import running_loop
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.render import options_set
 
 from .attaching.plugin_settings import Setting, settings_of, warn_of_uncompared
@@ -52,16 +51,16 @@ class Keeper:
     """The thread of that loop, if it was started for this graph."""
     disks: Use | None
     """What the graph does with which local disks. None: it uses none, or its first user alone may use it."""
-    _running: Graph = attrs.field(init=False)
+    _running: Graph = field(init=False)
     """The graph that volumes use: another one than `graph`, if another program has its disks."""
-    _volumes: WeakSet[VolumeFiles] = attrs.field(init=False, factory=WeakSet)
-    _coming: int = attrs.field(init=False, default=0)
+    _volumes: WeakSet[VolumeFiles] = field(init=False, factory=WeakSet)
+    _coming: int = field(init=False, default=0)
     """How many callers wait for a volume."""
-    _opening: anyio.CancelScope | None = attrs.field(init=False, default=None)
-    _task: asyncio.Task[None] | None = attrs.field(init=False, default=None)
-    _opened: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
-    _unused: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
-    _ended: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
+    _opening: anyio.CancelScope | None = field(init=False, default=None)
+    _task: asyncio.Task[None] | None = field(init=False, default=None)
+    _opened: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
+    _unused: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
+    _ended: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
 
     @classmethod
     def of(cls, graph: Graph, wait: float, *, shared: bool, thread: LoopThread | None = None) -> Keeper:

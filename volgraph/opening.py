@@ -20,7 +20,6 @@ from volgraph.volspec import Dialect, Spec, SpecError, load, parse
 from .attaching import owner_of
 from .errors import CLOSED, StrPath
 from .fetching import SCHEME, fetched, fetched_when_started
-from .healing import kept_out
 from .loop_thread import loop_options as loop_options
 from .overlaps import bricks_of
 from .volume import Volume
@@ -235,9 +234,9 @@ async def missing_copies(graph: Graph) -> list[str]:
     if (owner := owner_of(graph)) is not None:
         return await owner.missing()
     clusters = [node for node in graph.nodes if len(node.below) > 1 and node.state is State.UP]
-    unused = kept_out(graph) if clusters else {}
     missing = list[str]()
     for node in clusters:
+        unused = node.kept_out
         for child in node.below:
             if child.state is not State.UP:
                 notes = "; ".join(filter(None, (child.way_back, await _may_be_old(node, child))))

@@ -15,12 +15,10 @@ from collections import deque
 from collections.abc import Sequence
 from typing import AnyStr
 
-import attrs
-
 from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, fail
 from volgraph.graph.errors import errno_of
 from volgraph.graph.glances import NO_OBJECT, is_short
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .caller import Caller
 from .errors import StrPath
@@ -112,9 +110,9 @@ class Paths:
     """Resolves paths from the root of the volume."""
 
     caller: Caller
-    _directories: dict[bytes, Gfid] = attrs.field(init=False, factory=lambda: {b"": ROOT_GFID})
+    _directories: dict[bytes, Gfid] = field(init=False, factory=lambda: {b"": ROOT_GFID})
     """The directory that was found last at a path below the root."""
-    _glances: GatheredGlances = attrs.field(init=False)
+    _glances: GatheredGlances = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self._glances = GatheredGlances(self.caller)

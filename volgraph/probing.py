@@ -4,7 +4,6 @@ and its advice, to each server how the volume is that it serves, to each volume 
 
 from __future__ import annotations
 
-import errno
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -15,6 +14,7 @@ import anyio
 from volgraph.graph import ROOT_LOC, Call, Graph, State, Translator, children_first
 from volgraph.graph.keys import STATUS_KEY, SUSPECT_KEY
 
+from .advice import advice_of_cluster, advice_of_mirror
 from .attaching import owner_of
 from .healing import versions_kept, waiting
 from .status import NodeStatus, Probe, status_of
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import Afr
 
 PROBE_SECONDS = 5.0
-NO_SUCH_KEY = "user.volgraph-nothing"
 
 
 async def present_state(graph: Graph) -> NodeStatus:
@@ -51,7 +50,7 @@ async def probe(nodes: Sequence[Translator]) -> dict[str, Probe]:
             if isinstance(node, Afr):
                 found[node.name] = await _ask_mirror(node)
             elif node.exchanges_child:
-                found[node.name] = await _ask_cluster(node)
+                found[node.name] = Probe(advice=await advice_of_cluster(node))
             else:
                 found[node.name] = await _ask_leaf(node)
 
@@ -63,46 +62,20 @@ async def probe(nodes: Sequence[Translator]) -> dict[str, Probe]:
     return found
 
 
-async def advice(graph: Graph) -> dict[str, str]:
-    """What a person should do about the children of an afr, by the name of the afr."""
-    if (owner := owner_of(graph)) is not None:
-        return await owner.advice()
-    return {name: each.advice for name, each in (await probe(graph.nodes)).items() if each.advice}
-
-
 async def _ask_mirror(afr: Afr) -> Probe:
-    from volgraph.translators.cluster.afr.children.advice import advice
     from volgraph.translators.cluster.afr.children.doing_without import not_used_by_all
-    from volgraph.translators.cluster.afr.children.strangers import which_to_keep
     from volgraph.translators.cluster.afr.children.used_alone import last_change
     from volgraph.translators.cluster.afr.healing.history import history_of
 
-    facts, history = await which_to_keep(afr, afr.known), await history_of(afr)
+    advice, history = await advice_of_mirror(afr), await history_of(afr)
     return Probe(
-        advice=facts or (await advice(afr) if afr.state is State.UP else ""),
+        advice=advice,
         healed_at=history.healed_at or None,
         compared_at=history.compared_at or None,
         last_change=await last_change(afr) if 0 < len(afr.copies.up) < len(afr.children) else None,
         versions=await versions_kept(afr),
         unused=await not_used_by_all(afr),
     )
-
-
-async def _ask_cluster(watch: Translator) -> Probe:
-    """Whether an administrator has made the volume read-only. Bricks of GlusterFS tell that only to who changes
-    something. To remove an attribute that is not there changes nothing."""
-    from volgraph.translators.protocol.spec_watch import SpecWatch
-
-    assert isinstance(watch, SpecWatch)
-    bricks = [node for node in children_first(watch) if node.name in watch.bricks and node.state is State.UP]
-    for brick in bricks:
-        try:
-            await brick.removexattr(Call(), ROOT_LOC, NO_SUCH_KEY)
-        except OSError as error:
-            if error.errno != errno.EROFS:
-                return Probe()
-    option = f"gluster volume set {watch.volfile_id} features.read-only off"
-    return Probe(advice=f"read-only (to allow changes: {option}; or features.worm, if that is on)" if bricks else "")
 
 
 async def _ask_leaf(leaf: Translator) -> Probe:

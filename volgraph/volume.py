@@ -1,7 +1,8 @@
 """`Volume`: the files of an opened graph, as an application uses them.
 
 Its methods are in four files: attributes in `volume_attributes`, names and directories in `volume_names`, open files in
-`volume_files`; copying, healing and status are here.
+`volume_files`; copying, healing and status are here. Their modules are imported on first use, as most programs need
+none of them.
 """
 
 from __future__ import annotations
@@ -16,19 +17,19 @@ from typing import TYPE_CHECKING
 from volgraph.graph import Graph, State
 from volgraph.graph.futures import running_loop
 
-from . import copying, healing
+from . import copying
 from .attaching import owner_of
 from .errors import StrPath, retry_stale
-from .probing import probe
-from .status import NodeStatus, Probe, status_of
 from .volume_files import VolumeFiles
 
 if TYPE_CHECKING:
     from volgraph.translators.cluster.afr.healing.report import HealReport
     from volgraph.translators.cluster.afr.healing.waiting import Waiting
 
+    from . import healing
     from .copying import Choose, CopyCount, OnError, Progress
     from .health import Health
+    from .status import NodeStatus, Probe
 
 
 class Volume(VolumeFiles):
@@ -153,6 +154,8 @@ class Volume(VolumeFiles):
         if (owner := owner_of(self.graph)) is not None:
             how = {"verify": verify or full, "resolve": resolve, "accept": accept, "discard": discard, "join": join}
             return await owner.heal(path, progress, rate=rate, **how)
+        from . import healing
+
         decided = healing.decisions(self.graph, resolve, discard)
         old: Sequence[healing.OldNames] = ()
         if accept is not None:
@@ -171,6 +174,8 @@ class Volume(VolumeFiles):
         changed. ENOENT."""
         if (owner := owner_of(self.graph)) is not None:
             return await owner.pending(path)
+        from . import healing
+
         await self._require(path)
         reports = await healing.pending(self.graph)
         self._waiting = await healing.waiting(self.graph.nodes)
@@ -178,7 +183,9 @@ class Volume(VolumeFiles):
 
     @retry_stale
     async def _require(self, path: StrPath) -> None:
-        await healing.require_path(self.graph, path)
+        from .healing import require_path
+
+        await require_path(self.graph, path)
 
     async def probe(self) -> NodeStatus:
         """Ask every brick that is up for its latency and space, then return `status()`. Values that a brick does not
@@ -186,6 +193,8 @@ class Volume(VolumeFiles):
         if (owner := owner_of(self.graph)) is not None:
             self._told = await owner.status()
             return self._told
+        from .probing import probe
+
         self._probes = await probe(self.graph.nodes)
         return self.status()
 
@@ -196,6 +205,8 @@ class Volume(VolumeFiles):
         If another program has the disks, this is what that program answered to the last `probe()`."""
         if self._told is not None and self.graph.top.state is State.UP:
             return self._told
+        from .status import status_of
+
         return status_of(self.graph.top, self._waiting, self._probes)
 
     async def health(self, spec: str = "") -> Health:

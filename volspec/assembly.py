@@ -16,7 +16,7 @@ from .volume import Option, Volume, Word
 VolumeValues = tuple[str, str, Mapping[str, str], Sequence[str]]
 
 
-@attrs.define
+@attrs.define(eq=False, repr=False)
 class Draft:
     """A volume that is being read."""
 

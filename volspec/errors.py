@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterable
 from itertools import islice
 
@@ -79,6 +78,8 @@ class Problems:
 
 def nearest(word: str, candidates: Iterable[str]) -> str | None:
     """The candidate most like `word`; None if none is similar. Looks at the first `CANDIDATES_MAX` candidates."""
+    import difflib  # here: only a mistake needs it
+
     alike = [
         candidate
         for candidate in islice(candidates, CANDIDATES_MAX)

@@ -34,7 +34,7 @@ _WORD, _STRING, _HARD_STRING, _OPEN_STRING, _HARD_WORD = range(1, 6)
 _STATEMENT = re.compile(r"[ \t\r]*(?:volume|type|option|subvolume[sS]|end-volume)(?![^ \t\r])|[ \t\r]*\Z")
 
 
-@attrs.define
+@attrs.define(eq=False, repr=False)
 class Keyword:
     """One of `KEYWORDS`, or the end of the file (with no text)."""
 

@@ -5,14 +5,17 @@ from __future__ import annotations
 import copy
 import inspect
 import pickle
+import pkgutil
 import weakref
+from importlib import import_module
 from typing import ClassVar
 
 import attrs
 import pytest
 
+import volgraph
 from volgraph.graph import Call, Entry, Fd, Iatt, Loc, NewAttributes, Stat, Written, lazy_attrs
-from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.lazy_attrs import FIRST_OBJECTS, define, field, frozen
 
 
 class Greeting:
@@ -135,10 +138,89 @@ def test_attrs_writes_no_method_before_it_is_needed(fresh, monkeypatch):
 
     assert fresh.__slots__ == ("x", "y", "__weakref__")
     assert made == []
+    assert [fresh(x).x for x in range(FIRST_OBJECTS)] == list(range(FIRST_OBJECTS))
+    assert made == []
     fresh(1), fresh(2)
     assert len(made) == 1
     assert fresh(1) == fresh(1)
     assert len(made) == 2
+
+
+def mixed(decorate, declare):
+    @decorate
+    class Mixed:
+        x: int
+        _y: int = 2
+        late: int = declare(init=False)
+        seen: list = declare(factory=list)
+        count: int = declare(init=False, default=0)
+        only: str = declare(kw_only=True, default="")
+
+        def __attrs_post_init__(self):
+            object.__setattr__(self, "late", self.x + self.count)
+
+    return Mixed
+
+
+def outcome(cls, args, named):
+    try:
+        made = cls(*args, **named)
+    except TypeError as error:
+        return str(error)
+    return made.x, made._y, made.late, made.seen, made.count, made.only
+
+
+@pytest.mark.parametrize("args", [(), (1,), (1, 3), (1, 3, [4]), (1, 3, [4], "surplus")])
+@pytest.mark.parametrize("named", [{}, {"x": 5}, {"y": 6}, {"_y": 6}, {"only": "z"}, {"count": 7}, {"instance": 1}])
+@pytest.mark.parametrize("kind", ["define", "frozen"])
+def test_a_first_object_is_made_or_refused_as_attrs_does_it(kind, args, named):
+    ours, theirs = mixed(getattr(lazy_attrs, kind), field), mixed(getattr(attrs, kind), attrs.field)
+
+    assert outcome(ours, args, named) == outcome(theirs, args, named)
+
+
+def test_first_objects_share_nothing_that_a_factory_makes():
+    cls = mixed(define, field)
+
+    assert cls(1).seen is not cls(1).seen
+
+
+def test_a_first_object_of_a_frozen_class_cannot_change():
+    with pytest.raises(attrs.exceptions.FrozenInstanceError):
+        mixed(frozen, field)(1).x = 2
+    with pytest.raises(attrs.exceptions.FrozenInstanceError):
+        del mixed(frozen, field)(1).x
+
+
+def test_fields_that_ask_for_more_are_left_to_attrs():
+    @define
+    class Converted:
+        x: int = field(converter=int)
+
+    @define
+    class Derived:
+        x: int = 1
+        y: int = attrs.Factory(lambda self: self.x + 1, takes_self=True)
+
+    @define
+    class OfAttrs:
+        x: list = attrs.field(factory=list)
+
+    assert (Converted("4").x, Derived().y, OfAttrs().x) == (4, 2, [])
+
+
+def test_attrs_accepts_every_class_of_volgraph():
+    """Else a mistake in a class would show only at its thirty-first object."""
+    names = [each.name for each in pkgutil.walk_packages(volgraph.__path__, "volgraph.")]
+    names += [
+        each.name
+        for top in ("graph", "translators")
+        for each in pkgutil.walk_packages(import_module(f"volgraph.{top}").__path__, f"volgraph.{top}.")
+    ]
+    modules = [import_module(name) for name in names if not name.endswith(("__main__", ".upath", ".plugin"))]
+    classes = {each for module in modules for each in vars(module).values() if isinstance(each, type)}
+
+    assert len([attrs.fields(each) for each in classes if "__attrs_attrs__" in vars(each)]) > 300
 
 
 def test_methods_find_the_class_above():

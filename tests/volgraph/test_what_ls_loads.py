@@ -17,7 +17,8 @@ NOT_NEEDED = [
     *("volgraph.testing", "volgraph.demo", "volgraph.copying.copy", "volgraph.volspec.yaml_form"),
     *("volgraph.translators.protocol", "volgraph.translators.debug", "volgraph.translators.features"),
     *("volgraph.translators.storage.memory", "volgraph.translators.cluster.unify", "volgraph.commands.heal"),
-    *("volgraph.graph.trio_sockets", "volgraph.volume_sync"),
+    *("volgraph.graph.trio_sockets", "volgraph.volume_sync", "volgraph.healing", "volgraph.status", "volgraph.probing"),
+    *("difflib", "json", "uuid", "tempfile"),
 ]
 
 

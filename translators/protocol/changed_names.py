@@ -15,7 +15,7 @@ from typing import Any
 import attrs
 
 from volgraph.graph import Call, Gfid, XattropKind
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import MISSED_KEY, UNKNOWN, Missed, copy_tag, pack, unpack
 
 from .glusterfs_healers import AFR, COUNTERS, blames
@@ -47,7 +47,7 @@ class AnnouncedNames:
     blames the copies that missed the change. So the name is kept here in between.
     """
 
-    _names: dict[tuple[Gfid, bytes], list[bytes]] = attrs.field(factory=dict)
+    _names: dict[tuple[Gfid, bytes], list[bytes]] = field(factory=dict)
     """By directory and lock owner: each change has a lock owner of its own."""
 
     def put_on_record(self, call: Call, target: Any, kind: XattropKind, values: Mapping[str, bytes]) -> Call:

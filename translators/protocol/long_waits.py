@@ -14,10 +14,8 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-import attrs
-
 from volgraph.graph import Translator
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .calls import Pending
 
@@ -38,10 +36,10 @@ class LongWaits:
 
     client: Translator
     server: str
-    _waiting: dict[Pending, tuple[float, str]] = attrs.field(init=False, factory=dict)
+    _waiting: dict[Pending, tuple[float, str]] = field(init=False, factory=dict)
     """The requests that no warning has named yet, the oldest first: since when each waits, and for what."""
-    _watching: bool = attrs.field(init=False, default=False)
-    _told_at: float = attrs.field(init=False, default=-math.inf)
+    _watching: bool = field(init=False, default=False)
+    _told_at: float = field(init=False, default=-math.inf)
 
     def follow(self, fop: str, args: Sequence[Any], request: Pending) -> None:
         """To be called with each request that waits until a lock is free."""

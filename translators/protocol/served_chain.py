@@ -8,10 +8,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
-import attrs
-
 from volgraph.graph import Buffer, ProtocolError, ReadyReply, ReplyFuture, fail
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .nested_mirrors import NestedNames
 from .wire import rpc
@@ -46,9 +44,9 @@ class Owner(Protocol):
 class ServedChain:
     serving: Owner
     header: CallHeader
-    left: deque[tuple[Procedure, Reader]] = attrs.field(init=False, factory=deque)
+    left: deque[tuple[Procedure, Reader]] = field(init=False, factory=deque)
     """The calls that are still to be carried out."""
-    results: list[bytes] = attrs.field(init=False, factory=list)
+    results: list[bytes] = field(init=False, factory=list)
 
     def begin(self, reader: Reader) -> None:
         """Read the whole message. Only if it can be read, its first call is carried out."""

@@ -7,8 +7,6 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-import attrs
-
 from volgraph.graph import (
     Acknowledged,
     Buffer,
@@ -28,7 +26,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.errors import errno_of
 from volgraph.graph.faults import fault_in_words
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.peers import Peer
 from volgraph.graph.tasks import Tasks
 from volgraph.graph.types import as_buffer
@@ -79,16 +77,16 @@ class Serving:
     reply_bytes_max: int
     resume: Callable[[], None]
     process: Peer | None = None
-    told_changes: ToldChanges | None = attrs.field(init=False, default=None)
-    client_gone: bool = attrs.field(init=False, default=False)
-    outstanding: int = attrs.field(init=False, default=0)
-    bytes_held: int = attrs.field(init=False, default=0)
+    told_changes: ToldChanges | None = field(init=False, default=None)
+    client_gone: bool = field(init=False, default=False)
+    outstanding: int = field(init=False, default=0)
+    bytes_held: int = field(init=False, default=0)
     """How many bytes the calls under way write, and may read."""
-    locks_waiting: int = attrs.field(init=False, default=0)
-    announced: AnnouncedNames = attrs.field(init=False, factory=AnnouncedNames)
-    fds: ServedFds = attrs.field(init=False)
-    names: NestedNames | None = attrs.field(init=False)
-    answers_glances: bool = attrs.field(init=False)
+    locks_waiting: int = field(init=False, default=0)
+    announced: AnnouncedNames = field(init=False, factory=AnnouncedNames)
+    fds: ServedFds = field(init=False)
+    names: NestedNames | None = field(init=False)
+    answers_glances: bool = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self.fds = ServedFds(self.volume.release)

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import attrs
-
 from volgraph.graph import Gfid, ObjectsChanged, Translator
 from volgraph.graph.hearing import hear_changes, hear_no_more
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.network import Connection
 from volgraph.graph.seams import Seams
 from volgraph.graph.tasks import Tasks
@@ -31,10 +29,10 @@ class ToldChanges:
     seams: Seams
     tasks: Tasks
     send: Callable[[list[tuple[Gfid, bytes]]], None]
-    _waiting: dict[tuple[Gfid, bytes], None] = attrs.field(init=False, factory=dict)
-    _any: bool = attrs.field(init=False, default=False)
-    _telling: bool = attrs.field(init=False, default=False)
-    _ended: bool = attrs.field(init=False, default=False)
+    _waiting: dict[tuple[Gfid, bytes], None] = field(init=False, factory=dict)
+    _any: bool = field(init=False, default=False)
+    _telling: bool = field(init=False, default=False)
+    _ended: bool = field(init=False, default=False)
 
     def __attrs_post_init__(self) -> None:
         hear_changes(self.volume, self._heard, self.client)

@@ -9,10 +9,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-import attrs
-
 from volgraph.graph import Call, Fd, Flock, Gfid, LockType
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .lock_queue import END, Lock, Ranges, Tally
 from .lock_requests import as_flock, byte_range, flock_of
@@ -22,8 +20,8 @@ from .lock_requests import as_flock, byte_range, flock_of
 class FdLock(Lock):
     """A lock that is held, with the call and the fd that took it."""
 
-    fd: Fd = attrs.field(factory=Fd)
-    call: Call = attrs.field(factory=Call)
+    fd: Fd = field(factory=Fd)
+    call: Call = field(factory=Call)
     on: frozenset[int] = frozenset()
     """The children that hold it, by index. Empty for protocol/client, which has no children."""
     refused_at: float = math.inf

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from volgraph.graph import State
 
+from ..advice import advice
 from ..caller import what_is_down
 from ..healing import accept, balance, children_of_mirrors, drain, eject, forget, kept_out, look_over, undo_drain
 from ..opening import missing_copies
-from ..probing import advice, asked
+from ..probing import asked
 from ..status_json import node_as_json
 from ..volume import Volume
 from .asking import Progress

@@ -14,9 +14,9 @@ from typing import Any, TypeAlias
 from volgraph.graph import ROOT_GFID
 from volgraph.volspec.errors import printable
 
+from ..advice import advice
 from ..directories import DirEntry, stat_result
 from ..files import IO_BYTES_MAX
-from ..probing import advice
 from ..volume import Volume
 from .arguments import Usage, VolumePath, add_command, add_spec_options, full_path, is_same_spec, path_or_root
 from .missing_paths import NOT_MADE_ABOVE, say_what_is_meant, say_what_to_make

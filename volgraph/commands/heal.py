@@ -19,6 +19,7 @@ import anyio
 from volgraph.graph import Graph, State
 from volgraph.volspec.errors import printable
 
+from ..advice import advice
 from ..attaching import owner_of
 from ..healing import (
     OldNames,
@@ -36,7 +37,7 @@ from ..healing.mirrored_pools import mirrors_pools
 from ..health import missing_children, progress_of
 from ..next_command import commands_in
 from ..opening import entered, not_connected, started, warn_of_missing_copies
-from ..probing import advice, present_state
+from ..probing import present_state
 from ..shell_words import SpecWords
 from ..volume import Volume
 from .arguments import Usage, VolumePath, add_command, add_spec_options, byte_rate, path_or_root, spec_options_of

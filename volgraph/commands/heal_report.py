@@ -10,9 +10,7 @@ from itertools import groupby
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING
 
-import attrs
-
-from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.lazy_attrs import define, field, frozen
 from volgraph.graph.translator import IN_SPEC
 from volgraph.volspec.errors import printable
 
@@ -89,9 +87,9 @@ class HealedLines:
 
     limit: float
     """What is healed after so many lines is counted by folder."""
-    _printed: Counter[str] = attrs.field(init=False, factory=Counter)
-    _count: int = attrs.field(init=False, default=0)
-    _more: ByFolder = attrs.field(init=False, factory=lambda: ByFolder("healed"))
+    _printed: Counter[str] = field(init=False, factory=Counter)
+    _count: int = field(init=False, default=0)
+    _more: ByFolder = field(init=False, factory=lambda: ByFolder("healed"))
 
     def show(self, item: HealItem) -> None:
         """The object has just been healed."""

@@ -22,7 +22,7 @@ from contextlib import suppress
 import anyio
 import attrs
 
-from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.lazy_attrs import define, field, frozen
 from volgraph.graph.whole_files import WHOLE_MAX
 
 from ..side_by_side import side_by_side
@@ -110,13 +110,13 @@ class Copy:
     choose: Choose | None = None
     progress: Progress | None = None
     on_error: OnError | None = None
-    count: CopyCount = attrs.field(init=False, factory=CopyCount)
-    _first: dict[Identity, tuple[str, int]] = attrs.field(init=False, factory=dict)
+    count: CopyCount = field(init=False, factory=CopyCount)
+    _first: dict[Identity, tuple[str, int]] = field(init=False, factory=dict)
     """For each file with several names: the path of its copy, and how many names are still to come."""
-    _bricks: frozenset[Identity] = attrs.field(init=False, default=frozenset())
-    _goal: int = attrs.field(init=False, default=0)
+    _bricks: frozenset[Identity] = field(init=False, default=frozenset())
+    _goal: int = field(init=False, default=0)
     """The inode number of the directory that takes the copy of a tree."""
-    _reported_bytes: int = attrs.field(init=False, default=0)
+    _reported_bytes: int = field(init=False, default=0)
     """`count.bytes` at the last call of `progress`."""
 
     async def run(self, path: str, goal: str, follow: bool = True) -> CopyCount:

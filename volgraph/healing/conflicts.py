@@ -15,10 +15,9 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import anyio.lowlevel
-import attrs
 
 from volgraph.graph import ROOT_GFID, Gfid, Iatt, Loc
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .copies import LOOKED_AT_MAX, entries_below
 
@@ -149,9 +148,9 @@ class Survey:
     """The objects that bear a mark on disk: the afr has reported them itself."""
     undecided: Collection[Gfid] = ()
     """Objects of which the extended attributes are compared, too."""
-    paths: dict[Gfid, bytes] = attrs.field(init=False, factory=lambda: {ROOT_GFID: b"/"})
+    paths: dict[Gfid, bytes] = field(init=False, factory=lambda: {ROOT_GFID: b"/"})
     """The path of each object that is marked or in conflict."""
-    conflicts: dict[Gfid, list[Conflict]] = attrs.field(init=False, factory=dict)
+    conflicts: dict[Gfid, list[Conflict]] = field(init=False, factory=dict)
 
     @property
     def unmarked(self) -> list[Gfid]:

@@ -8,10 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-import attrs
-
 from volgraph.graph import Graph
-from volgraph.graph.lazy_attrs import frozen
+from volgraph.graph.lazy_attrs import field, frozen
 
 from .copies import changed_since
 from .reports import with_paths
@@ -26,7 +24,7 @@ class Remaining:
 
     empty: tuple[str, ...] = ()
     """The copies, if all of them are empty and nobody has emptied them through the volume."""
-    incomplete: Mapping[str, list[bytes]] = attrs.field(factory=dict)
+    incomplete: Mapping[str, list[bytes]] = field(factory=dict)
     """By the name of a copy, the paths that may not be complete there, nor on any other copy that remains."""
 
     @property

@@ -9,10 +9,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, TypeAlias
 
-import attrs
-
 from volgraph.graph import ROOT_GFID, Call, Gfid, Graph, Loc, State, Translator, fan_out
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .. import directories
 from ..errors import StrPath
@@ -70,12 +68,12 @@ class Rounds:
     decided: Mapping[str, Policy]
     progress: Progress | None
     rate: float
-    conflicts: dict[str, list[Gfid]] = attrs.field(init=False, factory=dict)
+    conflicts: dict[str, list[Gfid]] = field(init=False, factory=dict)
     """The objects in conflict, by the name of the afr. A conflict over names or attributes leaves no mark on disk: a
     later round finds it only by comparing these objects again."""
-    names: dict[Gfid | None, bytes] = attrs.field(init=False)
+    names: dict[Gfid | None, bytes] = field(init=False)
     """The goals, by object."""
-    others: list[HealReport] = attrs.field(init=False, factory=list)
+    others: list[HealReport] = field(init=False, factory=list)
     """What the background healer, or another caller, has healed meanwhile."""
 
     def __attrs_post_init__(self) -> None:

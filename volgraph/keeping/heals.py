@@ -12,10 +12,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 import anyio
-import attrs
 
 from volgraph.graph import Gfid, Graph, ReplyFuture
-from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.lazy_attrs import define, field, frozen
 
 from ..healing import mirrors_up, not_entered, versions_kept, with_paths
 from ..health import versions_wait
@@ -56,11 +55,11 @@ class OpenConflict:
 class Untold:
     """What has happened in one mirror since the last events."""
 
-    healed: list[HealItem] = attrs.field(factory=list)
+    healed: list[HealItem] = field(factory=list)
     unlisted: int = 0
     """How many more were healed."""
-    conflicts: list[OpenConflict] = attrs.field(factory=list)
-    failed: list[HealItem] = attrs.field(factory=list)
+    conflicts: list[OpenConflict] = field(factory=list)
+    failed: list[HealItem] = field(factory=list)
 
 
 @define(eq=False)
@@ -69,17 +68,17 @@ class Heals:
 
     graph: Graph
     spec: SpecWords
-    conflicts: dict[tuple[str, Gfid, bytes], OpenConflict] = attrs.field(init=False, factory=dict)
+    conflicts: dict[tuple[str, Gfid, bytes], OpenConflict] = field(init=False, factory=dict)
     """By afr, object, and the name in this object if it is a directory."""
-    _new: dict[str, Untold] = attrs.field(init=False, factory=dict)
+    _new: dict[str, Untold] = field(init=False, factory=dict)
     """What is not told yet, by afr."""
-    _nameless: dict[str, Untold] = attrs.field(init=False, factory=dict)
+    _nameless: dict[str, Untold] = field(init=False, factory=dict)
     """The same, while names are searched for it."""
-    _troubles: set[tuple[str, str]] = attrs.field(init=False, factory=set)
+    _troubles: set[tuple[str, str]] = field(init=False, factory=set)
     """The errors that were told, and have not ended yet."""
-    _versions: Counter[str] = attrs.field(init=False, factory=Counter)
+    _versions: Counter[str] = field(init=False, factory=Counter)
     """By afr, how many other versions of files there were when they were last counted."""
-    _news: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
+    _news: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
 
     def __attrs_post_init__(self) -> None:
         from volgraph.translators.cluster.afr import Afr

@@ -7,10 +7,9 @@ from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
 import anyio
-import attrs
 
 from volgraph.graph import Graph, ReplyFuture
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 R = TypeVar("R")
 
@@ -29,10 +28,10 @@ class Latest(Generic[R]):
     work: Callable[[], Awaitable[R]]
     first: R
     """The answer as long as there is no other one."""
-    _old: ReplyFuture[R] = attrs.field(init=False, factory=ReplyFuture)
-    _new: ReplyFuture[R] = attrs.field(init=False, factory=ReplyFuture)
+    _old: ReplyFuture[R] = field(init=False, factory=ReplyFuture)
+    _new: ReplyFuture[R] = field(init=False, factory=ReplyFuture)
     """Not settled while it is worked out."""
-    _old_at: float = attrs.field(init=False, default=0.0)
+    _old_at: float = field(init=False, default=0.0)
 
     def __attrs_post_init__(self) -> None:
         self._new.resolve(self.first)

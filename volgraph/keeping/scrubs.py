@@ -12,9 +12,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import anyio
-import attrs
 
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .events import tell
 
@@ -35,7 +34,7 @@ class Scrubs:
     every: float
     rate: float = math.inf
     """Bytes a second."""
-    _ended_at: float = attrs.field(init=False, default=0.0)
+    _ended_at: float = field(init=False, default=0.0)
     """For bricks that do not keep it."""
 
     async def run(self) -> None:

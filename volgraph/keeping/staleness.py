@@ -13,10 +13,8 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-import attrs
-
 from volgraph.graph import ROOT_LOC, Call, Gfid, Graph, Loc, State, Translator, children_first
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import Afr, HealReport
@@ -47,15 +45,15 @@ def look_for_stale_copies(graph: Graph) -> None:
 @define(eq=False)
 class Staleness:
     afr: Afr
-    _left: set[Gfid] = attrs.field(init=False, factory=set)
+    _left: set[Gfid] = field(init=False, factory=set)
     """What the healer could not heal."""
-    _undecided: dict[Gfid, tuple[int, ...]] = attrs.field(init=False, factory=dict)
+    _undecided: dict[Gfid, tuple[int, ...]] = field(init=False, factory=dict)
     """The directories with names in conflict, and when each copy of them has last changed."""
-    _no_room: set[Gfid] = attrs.field(init=False, factory=set)
+    _no_room: set[Gfid] = field(init=False, factory=set)
     """Those of them for which a disk was full."""
-    _free: dict[str, int] = attrs.field(init=False, factory=dict)
+    _free: dict[str, int] = field(init=False, factory=dict)
     """The free bytes of each brick after that."""
-    _woken: dict[Gfid, float] = attrs.field(init=False, factory=dict)
+    _woken: dict[Gfid, float] = field(init=False, factory=dict)
     """When the healer was woken for an object, if that has marks still. One that was healed is left out: its marks are
     new ones."""
 

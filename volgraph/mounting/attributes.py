@@ -9,10 +9,8 @@ import errno
 import os
 from contextlib import nullcontext, suppress
 
-import attrs
-
 from volgraph.graph import NOW_NS, ROOT_LOC, Changed, Iatt, NewAttributes, fail
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.translators.storage.acl import ACCESS, DEFAULT
 
 from ..volume_attributes import BRICKS_KEYS, HIDDEN_KEYS
@@ -32,7 +30,7 @@ RAW_ACCESS, RAW_CAPABILITY = ACCESS.encode(), CAPABILITY.encode()
 @define(eq=False)
 class Attributes:
     session: Session
-    _root: Iatt | None = attrs.field(init=False, default=None)
+    _root: Iatt | None = field(init=False, default=None)
     """As the volume told it last."""
 
     async def getattr(self, caller: Caller, node: Node, body: bytes) -> bytes:

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import attrs
-
 from volgraph.graph import Call
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 GROUPS_SECONDS = 1.0
 """How long the groups of a process are remembered. Programs seldom change theirs."""
@@ -30,7 +28,7 @@ class Callers:
     client: str
     owner: bytes
     now: Callable[[], float]
-    _known: dict[tuple[int, int, int], Caller] = attrs.field(init=False, factory=dict)
+    _known: dict[tuple[int, int, int], Caller] = field(init=False, factory=dict)
 
     def of(self, who: tuple[int, int, int]) -> Caller:
         """`who`: uid, gid and pid."""

@@ -15,12 +15,10 @@ from collections.abc import Coroutine
 from sys import getrefcount
 from typing import Any
 
-import attrs
-
 from volgraph.graph import Buffer, ReplyFuture
 from volgraph.graph.errors import CopiesDiffer, errno_of
 from volgraph.graph.faults import fault_in_words
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.tasks import rest_of
 from volgraph.volspec.errors import printable
 
@@ -89,22 +87,22 @@ class Device:
 
     session: Session
     file: int
-    ready: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
+    ready: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
     """The kernel has greeted: from now on the mount answers."""
-    ended: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
+    ended: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
     """It was unmounted."""
-    _answering: dict[int, Answering] = attrs.field(init=False)
-    _buffers: Buffers = attrs.field(init=False)
-    _room: list[memoryview] = attrs.field(init=False, factory=list)
+    _answering: dict[int, Answering] = field(init=False)
+    _buffers: Buffers = field(init=False)
+    _room: list[memoryview] = field(init=False, factory=list)
     """The buffer for the next request. Empty: a write has taken the last one along."""
-    _lingering: Lingering = attrs.field(init=False)
-    _loop: asyncio.AbstractEventLoop = attrs.field(init=False)
-    _tasks: set[asyncio.Task[None]] = attrs.field(init=False, factory=set)
-    _waiting: dict[int, asyncio.Task[None]] = attrs.field(init=False, factory=dict)
+    _lingering: Lingering = field(init=False)
+    _loop: asyncio.AbstractEventLoop = field(init=False)
+    _tasks: set[asyncio.Task[None]] = field(init=False, factory=set)
+    _waiting: dict[int, asyncio.Task[None]] = field(init=False, factory=dict)
     """The task of each program that waits for a lock, by the number of its request."""
-    _conflicts: set[str] = attrs.field(init=False, factory=set)
+    _conflicts: set[str] = field(init=False, factory=set)
     """What the log has told of them."""
-    _news: asyncio.Future[None] | None = attrs.field(init=False, default=None)
+    _news: asyncio.Future[None] | None = field(init=False, default=None)
     """The leader waits for it."""
 
     def __attrs_post_init__(self) -> None:

@@ -11,7 +11,7 @@ from contextlib import suppress
 import attrs
 
 from volgraph.graph import Call, Fd, Flock, LockCommand, LockType
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.translators.storage.fd_locks import FdLocks
 
 from . import kernel
@@ -25,7 +25,7 @@ log = logging.getLogger("volgraph.mount")
 @define(eq=False)
 class Locks:
     session: Session
-    _held: FdLocks = attrs.field(init=False, factory=FdLocks)
+    _held: FdLocks = field(init=False, factory=FdLocks)
     """What programs hold, as a request that is withdrawn may take it away."""
 
     def _owned(self, caller: Caller, owner: int, kind: bytes = b"fcntl") -> Call:

@@ -6,10 +6,8 @@ import os
 from collections.abc import Callable
 from typing import Protocol
 
-import attrs
-
 from volgraph.graph import Gfid, Graph, Iatt, Translator
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.translator import NO_OBJECT
 
 from ..shell_words import SpecWords
@@ -35,17 +33,17 @@ class Session:
     graph: Graph
     cache: float
     spec: SpecWords = SpecWords("SPEC")
-    top: Translator = attrs.field(init=False)
-    now: Callable[[], float] = attrs.field(init=False)
-    nodes: Nodes = attrs.field(init=False)
-    callers: Callers = attrs.field(init=False)
-    outdated: Telling | None = attrs.field(init=False, default=None)
-    describing: set[int] = attrs.field(init=False, factory=set)
+    top: Translator = field(init=False)
+    now: Callable[[], float] = field(init=False)
+    nodes: Nodes = field(init=False)
+    callers: Callers = field(init=False)
+    outdated: Telling | None = field(init=False, default=None)
+    describing: set[int] = field(init=False, factory=set)
     """The requests under way whose answers have attributes, by their numbers."""
-    overtaken: set[int] = attrs.field(init=False, factory=set)
+    overtaken: set[int] = field(init=False, factory=set)
     """Those of them that began before the last news of a change. Their answers may be older than the news, and the
     kernel cannot forget what it does not have yet. So while there are any, it may cache no answer."""
-    _answers: kernel.Answers = attrs.field(init=False)
+    _answers: kernel.Answers = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         random = self.graph.seams.random

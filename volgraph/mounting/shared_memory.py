@@ -16,7 +16,7 @@ import os
 import attrs
 
 from volgraph.graph import Fd, Flock, LockCommand, LockType, fail
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.volspec.errors import printable
 
 from . import kernel
@@ -37,7 +37,7 @@ PAUSE_SECONDS = 0.02
 @define(eq=False)
 class SharedMemory:
     session: Session
-    _one_at_a_time: asyncio.Lock = attrs.field(init=False, factory=asyncio.Lock)
+    _one_at_a_time: asyncio.Lock = field(init=False, factory=asyncio.Lock)
 
     async def opened(self, caller: Caller, node: Node, fd: Fd) -> bytes:
         """The answer for a file that was opened. EBUSY."""

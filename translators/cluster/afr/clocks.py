@@ -5,11 +5,9 @@ from __future__ import annotations
 
 from itertools import product
 
-import attrs
-
 from volgraph.graph import Iatt, copies_below
 from volgraph.graph.disk_clocks import clocks_below
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import Stood
 from volgraph.graph.seams import Clock
 
@@ -22,7 +20,7 @@ class Clocks:
     _copies: Copies
     _suspects: Suspects
     _clock: Clock
-    _ahead: dict[int, tuple[object, frozenset[int]]] = attrs.field(factory=dict)
+    _ahead: dict[int, tuple[object, frozenset[int]]] = field(factory=dict)
     """By child: when its clocks were read, and how many ns they were ahead of ours. A child that is a cluster has
     several disks, and any of them may have the file."""
 

@@ -8,10 +8,8 @@ import itertools
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Protocol, TypeVar
 
-import attrs
-
 from volgraph.graph import Call, Gfid, Inodes, Outcome, Translator, fail
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .changelog import NOBODY, NONE, Counters, Keys, Kind
 from .verdict import Copy, Quorum, combined_error, stand_ins, unblamed
@@ -81,9 +79,9 @@ class Inspection:
     """The copies that are good."""
     own_marks: Mapping[int, Counters]
     """By child, the dirty counters that this client's own change has set. They say nothing new."""
-    changing: bool = attrs.field(init=False)
+    changing: bool = field(init=False)
     """Another client is changing the object, or has left marks."""
-    stand_ins: frozenset[int] = attrs.field(init=False)
+    stand_ins: frozenset[int] = field(init=False)
     """The copies that are to hold no bytes."""
 
     def __attrs_post_init__(self) -> None:
@@ -154,37 +152,37 @@ class Copies:
     owner_salt: bytes
     """The first bytes of all lock owners of this client, unlike those of other clients."""
 
-    index: dict[Translator, int] = attrs.field(init=False)
-    up: set[int] = attrs.field(init=False, factory=set)
+    index: dict[Translator, int] = field(init=False)
+    up: set[int] = field(init=False, factory=set)
     """The children that are up, belong to this afr, and are not fenced."""
-    admitted: frozenset[int] = attrs.field(init=False, default=frozenset())
+    admitted: frozenset[int] = field(init=False, default=frozenset())
     """The children in `up`, and the fenced ones."""
-    unfilled: set[int] = attrs.field(init=False, factory=set)
+    unfilled: set[int] = field(init=False, factory=set)
     """The children whose copies are not complete yet (see `children.filling`). They do not take part without another
     one."""
-    generation: int = attrs.field(init=False, default=0)
+    generation: int = field(init=False, default=0)
     """Goes up when a child comes or goes. What is known about an object is valid for one generation."""
-    departures: list[int] = attrs.field(init=False)
+    departures: list[int] = field(init=False)
     """How often each child has gone down. It has dropped all locks then, with the connection."""
-    went_at: dict[int, int] = attrs.field(init=False, factory=dict)
+    went_at: dict[int, int] = field(init=False, factory=dict)
     """When each child went away that took part, in nanoseconds since 1970."""
-    moment: int = attrs.field(init=False, default=0)
+    moment: int = field(init=False, default=0)
     """Counts the changes that a copy missed, or may have missed. An inspection that began earlier does not know of the
     change."""
-    inodes: Inodes[InodeState] = attrs.field(init=False, factory=lambda: Inodes(InodeState))
-    under_way: set[UnderWay] = attrs.field(init=False, factory=set)
+    inodes: Inodes[InodeState] = field(init=False, factory=lambda: Inodes(InodeState))
+    under_way: set[UnderWay] = field(init=False, factory=set)
     """Changes with a transaction of their own, until the last step of that is done."""
-    forgotten: frozenset[int] = attrs.field(init=False, default=NOBODY)
+    forgotten: frozenset[int] = field(init=False, default=NOBODY)
     """Copies that the spec leaves out, and that a person has taken out for good since this program has started."""
-    told_of_moves: bool = attrs.field(init=False, default=False)
+    told_of_moves: bool = field(init=False, default=False)
     """The log has said that a listing may lack directories until a heal."""
-    parted: set[Gfid] = attrs.field(init=False, factory=set)
+    parted: set[Gfid] = field(init=False, factory=set)
     """Long files that a person has renamed on some copies, so that they have several names. They cannot be written
     until a heal has made a file of its own for each name."""
-    saved_anew: set[Gfid] = attrs.field(init=False, factory=set)
+    saved_anew: set[Gfid] = field(init=False, factory=set)
     """Files that a person has saved anew on a copy. A heal has given the new one the old gfid, and has not compared the
     copies yet."""
-    _owners: Iterator[int] = attrs.field(init=False, factory=lambda: itertools.count(1))
+    _owners: Iterator[int] = field(init=False, factory=lambda: itertools.count(1))
 
     def __attrs_post_init__(self) -> None:
         self.index = {child: number for number, child in enumerate(self.children)}

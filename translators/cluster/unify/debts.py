@@ -16,7 +16,7 @@ from contextlib import suppress
 import attrs
 
 from volgraph.graph import NULL_GFID, Gfid, Loc, Translator, fail
-from volgraph.graph.lazy_attrs import frozen
+from volgraph.graph.lazy_attrs import field, frozen
 from volgraph.graph.whole_listing import entries_of
 
 from .hidden import DEBTS
@@ -41,7 +41,7 @@ class Debt:
     disk: str
     at: Loc = NO_NAME
     to: Loc | None = None
-    written_ns: int = attrs.field(default=0, eq=False)
+    written_ns: int = field(default=0, eq=False)
     """When it was written down: the time of its file."""
 
     def encode(self) -> bytes:

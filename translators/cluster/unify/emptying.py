@@ -12,7 +12,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 
 import anyio
-import attrs
 
 from volgraph.graph import (
     ROOT_GFID,
@@ -25,7 +24,7 @@ from volgraph.graph import (
     Translator,
     fail,
 )
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.whole_listing import entries_of
 from volgraph.translators.storage.posix import Posix
 
@@ -154,7 +153,7 @@ class Balancing:
     scheduler: Scheduler
     source: Translator
     fewer_copies: bool
-    stay: set[Gfid] = attrs.field(factory=set)
+    stay: set[Gfid] = field(factory=set)
     """Files that would have fewer copies where they should go."""
 
     async def targets(self, file: File) -> Sequence[Translator]:
@@ -216,16 +215,16 @@ class Moving:
     placed: Callable[[Translator], object]
     """Told of each child that has got a file."""
     report: Report
-    moved: Moved = attrs.field(factory=Moved)
+    moved: Moved = field(factory=Moved)
     goes_through: bool = False
     """Even if nothing is found to move: a program may just be making a file there."""
     at_once: int = AT_ONCE
     """`balance` decides about each file after the one before has moved."""
-    _linked: dict[Gfid, list[File]] = attrs.field(factory=dict)
+    _linked: dict[Gfid, list[File]] = field(factory=dict)
     """Files with several names, until all of these are met."""
     _ended: OSError | None = None
     """Why no more files can be moved."""
-    _listed: dict[Gfid, int | None] = attrs.field(factory=dict)
+    _listed: dict[Gfid, int | None] = field(factory=dict)
     """When the names of each directory had last changed before it was listed; None: it is gone."""
 
     async def run(self) -> None:

@@ -15,11 +15,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from time import localtime, strftime
 
-import attrs
-
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Gfid, Iatt, Loc, State, Translator, fail
 from volgraph.graph.keys import NAMELESS_KEY
-from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.lazy_attrs import define, field, frozen
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.whole_listing import entries_of
 
@@ -91,19 +89,19 @@ class LookingOver:
     spares: Spares | None = None
     """With `discard`: only the names of those lost files are removed of which this finds a copy. The caller has yet to
     bring them back, so the volume goes on saying that files may be lost."""
-    found: list[Finding] = attrs.field(factory=list)
-    _missing: dict[Gfid, list[tuple[Loc, bytes, Label | None]]] = attrs.field(factory=dict)
+    found: list[Finding] = field(factory=list)
+    _missing: dict[Gfid, list[tuple[Loc, bytes, Label | None]]] = field(factory=dict)
     """Files that no child has under their name, with these names and their paths."""
     _too_few: int = 0
     """How many files have too few copies."""
-    _elsewhere: dict[Gfid, list[tuple[Translator, Loc, bytes]]] = attrs.field(factory=dict)
+    _elsewhere: dict[Gfid, list[tuple[Translator, Loc, bytes]]] = field(factory=dict)
     """Where children have files that the namespace has under another name: the child, the place and its path."""
-    _older: dict[Gfid, tuple[Loc, Label, Translator]] = attrs.field(factory=dict)
+    _older: dict[Gfid, tuple[Loc, Label, Translator]] = field(factory=dict)
     """Files that have gone back in time. Their labels are written last: a heal that is killed before has named none."""
-    _saved_anew: set[Gfid] = attrs.field(factory=set)
+    _saved_anew: set[Gfid] = field(factory=set)
     """Files in whose place another one stands, which is not entered as this walk changes nothing."""
-    _misplaced: MisplacedDirectories = attrs.field(init=False)
-    _decided: set[Gfid] = attrs.field(factory=set)
+    _misplaced: MisplacedDirectories = field(init=False)
+    _decided: set[Gfid] = field(factory=set)
     """Doubles with several names of which the version on `keep` counts. It does so under all these names."""
 
     async def run(self) -> list[Finding]:

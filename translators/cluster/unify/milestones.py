@@ -26,7 +26,7 @@ from contextlib import suppress
 import attrs
 
 from volgraph.graph import ROOT_LOC, Translator, Xdata, children_first
-from volgraph.graph.lazy_attrs import frozen
+from volgraph.graph.lazy_attrs import field, frozen
 
 from ..synced_root import synced
 from .locking import list_locked
@@ -52,7 +52,7 @@ class Notes:
     """What stands on the root of the namespace."""
 
     own: int = 0
-    of_disks: Mapping[bytes, int] = attrs.field(factory=dict)
+    of_disks: Mapping[bytes, int] = field(factory=dict)
 
     @classmethod
     def read(cls, members: Members, xdata: Xdata | None) -> Notes:

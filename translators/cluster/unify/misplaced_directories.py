@@ -8,10 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import attrs
-
 from volgraph.graph import Gfid, Loc, Translator
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .directory_heal import explained
 from .locking import locked
@@ -26,9 +24,9 @@ class MisplacedDirectories:
     """What one walk has seen of them."""
 
     members: Members
-    found: dict[tuple[Translator, Gfid], Loc] = attrs.field(factory=dict)
+    found: dict[tuple[Translator, Gfid], Loc] = field(factory=dict)
     """Where children have directories that the namespace has elsewhere."""
-    wanted: list[tuple[Translator, Gfid, Loc, bytes]] = attrs.field(factory=list)
+    wanted: list[tuple[Translator, Gfid, Loc, bytes]] = field(factory=list)
     """Where children lack directories, with the paths. Those above come first, so none is moved into itself."""
 
     async def move(self, failed: Callable[[bytes, Translator, OSError], object]) -> bool:

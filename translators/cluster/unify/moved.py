@@ -5,10 +5,8 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable
 
-import attrs
-
 from volgraph.graph import Gfid, Loc
-from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.lazy_attrs import define, field, frozen
 
 NEXT_TARGET = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EFBIG, errno.EIO, errno.ENOTCONN))
 """Errors of a child after which the file is offered to the next one."""
@@ -33,7 +31,7 @@ class Moved:
     bytes: int = 0
     total: int = 0
     total_bytes: int = 0
-    left: list[Left] = attrs.field(factory=list)
+    left: list[Left] = field(factory=list)
     more_copies: int = 0
     """Files that stay, as they have more copies here than the children would keep to which they should go."""
 

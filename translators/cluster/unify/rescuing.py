@@ -17,10 +17,9 @@ from functools import partial
 from typing import TypeGuard
 
 import anyio
-import attrs
 
 from volgraph.graph import ROOT_GFID, Entry, Fd, Gfid, Iatt, Loc, Translator, fan_out
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.whole_listing import entries_of
 from volgraph.translators.storage.posix import Posix
 
@@ -63,10 +62,10 @@ class Rescue:
     """Where a file may go, the best child first."""
     placed: Callable[[Translator], object]
     report: Report
-    moved: Moved = attrs.field(factory=Moved)
-    _disk: Translator = attrs.field(init=False)
+    moved: Moved = field(factory=Moved)
+    _disk: Translator = field(init=False)
     """Reads the directory of the child."""
-    _left: dict[Gfid, Left] = attrs.field(factory=dict)
+    _left: dict[Gfid, Left] = field(factory=dict)
 
     async def run(self) -> None:
         """EINVAL: another disk stands in the place of the child."""

@@ -8,10 +8,8 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from random import Random
 
-import attrs
-
 from volgraph.graph import ROOT_LOC, Loc, Outcome, Space, Translator, children_first, fail, fan_out
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .known_disks import read_draining
 from .members import Members
@@ -32,7 +30,7 @@ class Scheduler:
     read_only: Collection[str] = ()
     last: Translator | None = None
     """The child that has got the last file."""
-    chance: Random = attrs.field(factory=Random)
+    chance: Random = field(factory=Random)
     _rooms: Mapping[Translator, Room] = {}
     _all: Sequence[Room] = ()
     """The same in the order of the children, if all of them were up when `Members.turns` was `_all_at`."""

@@ -8,8 +8,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from typing import Any, TypeVar
 
-import attrs
-
 from volgraph.graph import (
     ROOT_GFID,
     Buffer,
@@ -25,7 +23,7 @@ from volgraph.graph import (
 from volgraph.graph.at_once import MESSAGE_BYTES
 from volgraph.graph.in_full import read_in_full, write_in_full
 from volgraph.graph.keys import ITSELF_KEY
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.stamps import stamp_of
 from volgraph.graph.whole_listing import LISTING_BYTES
 
@@ -58,8 +56,8 @@ class Blocks:
     """Every method takes the gfid of the whole file, and the numbers of its blocks, from 1 on."""
 
     shard: Translator
-    _gfids: dict[tuple[Gfid, int], Gfid] = attrs.field(factory=dict)
-    _files: dict[Gfid, Gfid] = attrs.field(factory=dict)
+    _gfids: dict[tuple[Gfid, int], Gfid] = field(factory=dict)
+    _files: dict[Gfid, Gfid] = field(factory=dict)
     """By the gfid of a block, that of its file."""
     has_directory: bool = False
     """`/.shard` is known to exist."""

@@ -11,10 +11,8 @@ import errno
 import os
 from contextlib import suppress
 
-import attrs
-
 from volgraph.graph import Call, Fd, Gfid, Loc
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.whole_listing import entries_of
 
 from .blocks import GONE, REMOVED, Blocks, by_itself
@@ -31,7 +29,7 @@ ATTEMPTS = 3
 @define(eq=False)
 class Removal:
     blocks: Blocks
-    open_here: set[Gfid] = attrs.field(factory=set)
+    open_here: set[Gfid] = field(factory=set)
     """Files without a name that a program of this graph has open."""
 
     async def announce(self, call: Call, gfid: Gfid, block_size: int, length: int) -> None:

@@ -7,10 +7,8 @@ import struct
 from collections.abc import Iterator
 from typing import Any
 
-import attrs
-
 from volgraph.graph import Gfid, ReplyFuture, Xdata, fail
-from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.lazy_attrs import define, field, frozen
 
 BLOCK_SIZE_KEY = "trusted.glusterfs.shard.block-size"
 """Set when the file is made, and never changed. A file without it is not cut."""
@@ -72,7 +70,7 @@ class CutFile:
     """The changes of its size, and the removals of its names, that this client has begun."""
     fds: int = 0
     """How often the file is open here."""
-    unsynced: set[int] = attrs.field(factory=set)
+    unsynced: set[int] = field(factory=set)
     """Blocks that were written here, and not synced since."""
     changed_ns: int = 0
     """When a block was changed last, if the first one has not been changed since. The file itself has an older time."""

@@ -6,10 +6,8 @@ import errno
 import stat as mode_bits
 from collections.abc import Sequence
 
-import attrs
-
 from volgraph.graph import Gfid, Iatt, Stat, fail
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .. import acl as acls
 from .sparse import PAGE, SparseBytes
@@ -33,16 +31,16 @@ class Inode:
     st: Stat
     parent: Inode | None = None
     """The directory that a directory is in. None for the root, and for all that is no directory."""
-    xattrs: dict[str, bytes] = attrs.field(factory=dict)
-    contents: SparseBytes = attrs.field(factory=SparseBytes)
+    xattrs: dict[str, bytes] = field(factory=dict)
+    contents: SparseBytes = field(factory=SparseBytes)
     target: bytes = b""
-    names: dict[bytes, Inode] = attrs.field(factory=dict)
-    cookies: dict[bytes, int] = attrs.field(factory=dict)
+    names: dict[bytes, Inode] = field(factory=dict)
+    cookies: dict[bytes, int] = field(factory=dict)
     """The place of each name in a listing. The numbers grow in the order of `names` and never change."""
     next_cookie: int = 1
     open_fds: int = 0
     durable: Durable | None = None
-    tied: set[Inode] = attrs.field(factory=set)
+    tied: set[Inode] = field(factory=set)
     """Directories that exchanged a name with this one since it was last pinned. They are pinned together, as a rename
     is atomic."""
 

@@ -14,7 +14,7 @@ import attrs
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, fail
 from volgraph.graph.disk import Disk
 from volgraph.graph.keys import MOVED_BY_FSCK, MOVED_BY_HAND_KEY
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from ..heal_index import INDEXES
 from .disk_index import DiskIndex
@@ -63,24 +63,24 @@ class Brick:
     links: bool
     privileged: bool
     read_only: str = ""
-    spare_room: SpareRoom = attrs.field(init=False)
-    marks: Marks = attrs.field(init=False)
-    missed: RecordOnDisk = attrs.field(init=False)
-    last_equal: LastEqualOnDisk = attrs.field(init=False)
-    reserve: Reserve = attrs.field(init=False)
-    handles: Handles = attrs.field(init=False)
-    directories: Directories = attrs.field(init=False)
-    moved: MovedDirectories = attrs.field(init=False)
-    opens: dict[Gfid, int] = attrs.field(factory=dict, init=False)
+    spare_room: SpareRoom = field(init=False)
+    marks: Marks = field(init=False)
+    missed: RecordOnDisk = field(init=False)
+    last_equal: LastEqualOnDisk = field(init=False)
+    reserve: Reserve = field(init=False)
+    handles: Handles = field(init=False)
+    directories: Directories = field(init=False)
+    moved: MovedDirectories = field(init=False)
+    opens: dict[Gfid, int] = field(factory=dict, init=False)
     """How many open files each object has."""
-    unlinked: set[Gfid] = attrs.field(factory=set, init=False)
+    unlinked: set[Gfid] = field(factory=set, init=False)
     """The open files that have no name any more."""
-    unsynced_handles: UnsyncedHandles = attrs.field(factory=UnsyncedHandles, init=False)
-    when_astray: Callable[[], None] = attrs.field(default=lambda: None, init=False)
+    unsynced_handles: UnsyncedHandles = field(factory=UnsyncedHandles, init=False)
+    when_astray: Callable[[], None] = field(default=lambda: None, init=False)
     """Called when a fop finds that the brick's own directory was removed or moved, or that its disk may have died."""
-    _uncleaned: dict[Gfid, Found] = attrs.field(factory=dict, init=False)
+    _uncleaned: dict[Gfid, Found] = field(factory=dict, init=False)
     """Objects without a name whose clean-up failed."""
-    _gfids: dict[int, Gfid] = attrs.field(factory=dict, init=False)
+    _gfids: dict[int, Gfid] = field(factory=dict, init=False)
     """The gfids of files by inode number. As long as the handle is there, the number cannot belong to another file. So
     an entry goes before the handle does, and all go once a handle is missing that another program has removed."""
 

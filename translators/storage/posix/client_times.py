@@ -8,8 +8,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
-import attrs
-
 from volgraph.graph import (
     NULL_GFID,
     Call,
@@ -24,7 +22,7 @@ from volgraph.graph import (
     Renamed,
     ReplyFuture,
 )
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.stamps import MAKERS, OF_OBJECT, OF_PARENTS, PARENT_SHIFT, Stamp
 
 from .brick import Brick
@@ -45,10 +43,10 @@ class ClientTimes:
 
     node: PosixLife
     objects: Objects
-    _times: KeptTimes | None = attrs.field(init=False, default=None, repr=False)
-    _times_brick: Brick | None = attrs.field(init=False, default=None, repr=False)
+    _times: KeptTimes | None = field(init=False, default=None, repr=False)
+    _times_brick: Brick | None = field(init=False, default=None, repr=False)
     """The brick that `_times` was made for, whether or not it has such times."""
-    _keeps: bool = attrs.field(init=False, default=False, repr=False)
+    _keeps: bool = field(init=False, default=False, repr=False)
 
     def may_exist(self) -> bool:
         """Whether the brick may have such times. Touches the disk."""

@@ -14,8 +14,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
-import attrs
-
 from volgraph.graph import (
     SEEK_DATA,
     SEEK_HOLE,
@@ -38,7 +36,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.disk import Disk
 from volgraph.graph.keys import APPEND_KEY, ITSELF_KEY, MARKS_FIRST_KEY
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from ..ranges import OFFSET_MAX, check_offset
 from . import access_checks, lazy_replies
@@ -67,10 +65,10 @@ class ContentFops:
     objects: Objects
     xdata: XdataAnswers
 
-    _cached_only: int = attrs.field(init=False, default=getattr(os, "RWF_NOWAIT", 0), repr=False)
+    _cached_only: int = field(init=False, default=getattr(os, "RWF_NOWAIT", 0), repr=False)
     """The flag of a read that must not wait; 0 if the file system or Python does not know it."""
-    _buffers: Buffers = attrs.field(init=False, factory=Buffers, repr=False)
-    _gathered: GatheredSyncs = attrs.field(init=False, repr=False)
+    _buffers: Buffers = field(init=False, factory=Buffers, repr=False)
+    _gathered: GatheredSyncs = field(init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         self._gathered = GatheredSyncs(self.node)

@@ -8,11 +8,9 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import cache, lru_cache
 
-import attrs
-
 from volgraph.graph import Gfid
 from volgraph.graph.disk import Disk
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from ..heal_index import ENTRY_CHANGES, INDEXES
 from .handles import handle_name
@@ -34,8 +32,8 @@ class DiskIndex:
     fd: int
     new_gfid: Callable[[], Gfid]
     read_only: bool = False
-    listed: dict[str, dict[Gfid, None]] = attrs.field(init=False)
-    _files: dict[str, bytes] = attrs.field(factory=dict, init=False)
+    listed: dict[str, dict[Gfid, None]] = field(init=False)
+    _files: dict[str, bytes] = field(factory=dict, init=False)
 
     def __attrs_post_init__(self) -> None:
         self.listed = {index: {} for index in (*INDEXES, ENTRY_CHANGES)}

@@ -11,11 +11,9 @@ import re
 import sys
 from collections.abc import Callable
 
-import attrs
-
 from volgraph.graph import Acknowledged, Call, Changed, Gfid, Iatt, ReplyFuture
 from volgraph.graph.keys import GATHERED_SYNC_KEY
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .life import PosixLife
 
@@ -28,11 +26,11 @@ class GatheredSyncs:
     """The fsyncs that callers have marked with `GATHERED_SYNC_KEY`."""
 
     node: PosixLife
-    _possible: bool = attrs.field(init=False)
+    _possible: bool = field(init=False)
     """If not, each file needs an fsync of its own."""
-    _coming: ReplyFuture[Changed] | None = attrs.field(init=False, default=None)
+    _coming: ReplyFuture[Changed] | None = field(init=False, default=None)
     """The answer to all who asked since the last sync began."""
-    _failed: OSError | None = attrs.field(init=False, default=None)
+    _failed: OSError | None = field(init=False, default=None)
     """The error of the last sync."""
 
     def __attrs_post_init__(self) -> None:

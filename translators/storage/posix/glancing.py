@@ -17,11 +17,9 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-import attrs
-
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, ReadyReply
 from volgraph.graph.glances import NO_OBJECT, Paths, Seen, any_mark, by_lookup, by_lookups
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from ..heal_index import AFR_PREFIX
 from ..leaf import is_pattern
@@ -38,9 +36,9 @@ class Glancing:
 
     node: PosixLife
     times: ClientTimes
-    _brick: Brick | None = attrs.field(init=False, default=None)
+    _brick: Brick | None = field(init=False, default=None)
     """The brick that `_root` is about."""
-    _root: bytes = attrs.field(init=False, default=b"")
+    _root: bytes = field(init=False, default=b"")
     """Where the kernel says that the root of the brick is, with a slash behind it."""
 
     def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:

@@ -13,11 +13,9 @@ from collections import OrderedDict
 from contextlib import suppress
 from functools import lru_cache
 
-import attrs
-
 from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph.disk import Disk
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from ..name_rules import check_name
 from .places import READ_DIRECTORY, Place
@@ -53,9 +51,9 @@ class Handles:
 
     disk: Disk
     fd: int
-    _prepared: bytearray = attrs.field(factory=lambda: bytearray(1 << 16), init=False)
+    _prepared: bytearray = field(factory=lambda: bytearray(1 << 16), init=False)
     """1 for each folder of handles that exists or existed, indexed by the first two bytes of its gfids."""
-    _before_repair: dict[bytes, int] = attrs.field(factory=dict, init=False)
+    _before_repair: dict[bytes, int] = field(factory=dict, init=False)
     """By these two bytes, the ctime of a folder."""
 
     def stat(self, gfid: Gfid) -> os.stat_result | None:
@@ -179,11 +177,11 @@ class Directories:
 
     disk: Disk
     root_fd: int
-    _open: OrderedDict[Gfid, int] = attrs.field(factory=OrderedDict, init=False)
-    _places: dict[Gfid, Place] = attrs.field(factory=dict, init=False)
-    _standing: dict[Place, tuple[int, Gfid]] = attrs.field(factory=dict, init=False)
+    _open: OrderedDict[Gfid, int] = field(factory=OrderedDict, init=False)
+    _places: dict[Gfid, Place] = field(factory=dict, init=False)
+    _standing: dict[Place, tuple[int, Gfid]] = field(factory=dict, init=False)
     """The inode number and gfid of each open directory whose handle is known to lead to this place."""
-    _unreadable: set[int] = attrs.field(factory=set, init=False)
+    _unreadable: set[int] = field(factory=set, init=False)
 
     def readable(self, fd: int) -> bool:
         """Whether extended attributes can be read through the descriptor; through a path they cost several times as

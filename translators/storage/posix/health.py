@@ -8,11 +8,10 @@ import os
 from typing import Protocol
 
 import anyio
-import attrs
 
 from volgraph.graph import ReplyFuture, fail
 from volgraph.graph.disk import Disk
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.seams import Clock
 
 from .unmounted import brick_at
@@ -139,10 +138,10 @@ class Watch:
     checks: Worker
     interval: float
     timeout: float
-    _soon: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
-    _look: ReplyFuture[None] | None = attrs.field(init=False, default=None)
+    _soon: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
+    _look: ReplyFuture[None] | None = field(init=False, default=None)
     """Resolved at the end of the check that a call waits for."""
-    _next_look: float = attrs.field(init=False, default=-math.inf)
+    _next_look: float = field(init=False, default=-math.inf)
 
     def check_soon(self) -> None:
         """The brick has gone down, or a fop has met something strange: check without waiting for the interval."""

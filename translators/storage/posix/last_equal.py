@@ -9,17 +9,14 @@ from __future__ import annotations
 
 import logging
 import os
-import sqlite3
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
-
-import attrs
+from typing import TYPE_CHECKING, Any
 
 from volgraph.graph import NULL_GFID, Gfid
 from volgraph.graph.disk import Disk
 from volgraph.graph.last_equal import Equality
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from ..last_equal import LastEqualRecord
 from .places import itself
@@ -34,7 +31,8 @@ CREATE TABLE IF NOT EXISTS files (gfid BLOB PRIMARY KEY, row BLOB NOT NULL, foll
 CREATE INDEX IF NOT EXISTS followed ON files (followed) WHERE followed > 0;
 """
 
-_DAMAGED = frozenset((sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT))
+if TYPE_CHECKING:
+    import sqlite3
 
 log = logging.getLogger("volgraph.posix")
 
@@ -50,11 +48,11 @@ class LastEqualOnDisk(LastEqualRecord):
     disk: Disk
     fd: int
     exists: Callable[[Gfid], bool]
-    _database: sqlite3.Connection | None = attrs.field(init=False, default=None)
-    _unusable: bool = attrs.field(init=False, default=False)
-    _unwritten: int = attrs.field(init=False, default=0)
+    _database: sqlite3.Connection | None = field(init=False, default=None)
+    _unusable: bool = field(init=False, default=False)
+    _unwritten: int = field(init=False, default=0)
     """The number of rows in the open transaction."""
-    _swept: Gfid = attrs.field(init=False, default=NULL_GFID)
+    _swept: Gfid = field(init=False, default=NULL_GFID)
     """The rows up to here were looked at: does the brick still have their files?"""
 
     def _row(self, gfid: Gfid) -> Equality | None:
@@ -99,6 +97,8 @@ class LastEqualOnDisk(LastEqualRecord):
 
     def _do(self, statement: str, *values: object) -> list[Any]:
         """Run a statement, and return its rows. After an error there are none."""
+        import sqlite3  # here and below: a program that only reads does without it
+
         if self._unusable:
             return []
         try:
@@ -123,11 +123,13 @@ class LastEqualOnDisk(LastEqualRecord):
 
     def _give_up(self, error: Exception) -> None:
         """Nothing more is known until the brick is opened again. A damaged database is removed: the next one is new."""
+        import sqlite3
+
         log.warning(
             ".glusterfs/%s: %s: until the next heal --verify, edits on this disk are conflicts", FILE_NAME, error
         )
         self._unusable = True
-        if getattr(error, "sqlite_errorcode", 0) & 0xFF in _DAMAGED:
+        if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT):
             for name in (FILE_NAME, FILE_NAME + "-wal"):
                 with suppress(OSError):
                     self.disk.unlink(name, dir_fd=self.fd)
@@ -136,5 +138,5 @@ class LastEqualOnDisk(LastEqualRecord):
         if self._unwritten:
             self._write()
         if self._database is not None:
-            with suppress(sqlite3.Error):
+            with suppress(self._database.Error):
                 self._database.close()

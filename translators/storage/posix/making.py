@@ -17,10 +17,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from stat import S_IFDIR, S_IFLNK, S_IMODE, S_ISGID, S_IWUSR
 
-import attrs
-
 from volgraph.graph import Call, Gfid, Iatt, Loc, fail
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.whole_files import WholeFile
 
 from .. import acl
@@ -50,12 +48,12 @@ class Making:
     """The kernel gives the object its mode, by the default list of the directory."""
     file: WholeFile | None = None
     """The contents of the file, if it gets its name together with them."""
-    hidden: int = attrs.field(init=False, default=0)
+    hidden: int = field(init=False, default=0)
     """1 if the object's handle is a hard link."""
-    gfid: Gfid = attrs.field(init=False)
-    xattrs: Mapping[str, bytes] = attrs.field(init=False)
-    descriptor: int = attrs.field(init=False, default=-1)
-    _keeps_group: bool = attrs.field(init=False, default=False)
+    gfid: Gfid = field(init=False)
+    xattrs: Mapping[str, bytes] = field(init=False)
+    descriptor: int = field(init=False, default=-1)
+    _keeps_group: bool = field(init=False, default=False)
 
     def run(self) -> Iatt:
         """Make the object. EEXIST the name or the gfid exists; EINVAL no gfid-req.

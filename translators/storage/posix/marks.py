@@ -9,10 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-import attrs
-
 from volgraph.graph import Gfid
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from ..heal_index import AFR_PREFIX, DIRTY, INDEXES, index_of, marked
 from .disk_index import DiskIndex
@@ -34,7 +32,7 @@ class Marks:
     opens: Mapping[Gfid, int]
     """The open files."""
     spare_room: SpareRoom
-    _known: dict[Gfid, dict[str, bytes]] = attrs.field(factory=dict, init=False)
+    _known: dict[Gfid, dict[str, bytes]] = field(factory=dict, init=False)
     """The counters of open files that are being changed."""
 
     def made(self, gfid: Gfid) -> None:

@@ -13,11 +13,9 @@ from contextlib import suppress
 from itertools import filterfalse
 from typing import ClassVar
 
-import attrs
-
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.graph.disk import Disk
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from ..heal_index import index_of
 from ..name_rules import is_bookkeeping
@@ -48,7 +46,7 @@ class InodeMetadata:
     """Whether the metadata are in a file of their own, which must be synced together with the object."""
 
     disk: Disk
-    _pathless: set[Gfid] = attrs.field(factory=set, init=False)
+    _pathless: set[Gfid] = field(factory=set, init=False)
     """Objects without `trusted.gfid2path.*`. They will not get one, because only this brick writes here."""
 
     def claim(self, at: Where, st: os.stat_result, place: Place) -> tuple[Gfid, bool] | None:

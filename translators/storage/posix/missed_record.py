@@ -19,11 +19,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache, partial
 
-import attrs
-
 from volgraph.graph import Gfid
 from volgraph.graph.disk import Disk
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import EVERY_COPY, TAG_LENGTH, UNKNOWN, Stood, is_copy_tag
 
 from ..heal_index import ENTRY_CHANGES
@@ -45,8 +43,8 @@ class RecordOnDisk(MissedRecord):
     disk: Disk
     fd: int
     spare_room: SpareRoom
-    _directories: set[Gfid] = attrs.field(init=False)
-    _files: set[Gfid] = attrs.field(init=False)
+    _directories: set[Gfid] = field(init=False)
+    _files: set[Gfid] = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self._directories, self._files = (_gfids(self._listed(folder)) for folder in (NAMES, CONTENTS))

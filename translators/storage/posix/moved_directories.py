@@ -9,14 +9,11 @@ from __future__ import annotations
 
 import os
 import time
-import uuid
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-import attrs
-
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from ..name_rules import RESERVED_IN_ROOT
 from .places import NOWHERE, READ_DIRECTORY, itself
@@ -36,12 +33,12 @@ class MovedDirectories:
     """One search serves a whole tree that was removed by hand, though each of its handles leads nowhere."""
 
     brick: Brick
-    _seen: set[Gfid] = attrs.field(init=False, factory=set)
+    _seen: set[Gfid] = field(init=False, factory=set)
     """The directories that the last search has found."""
-    _began_ns: int = attrs.field(init=False, default=0)
-    _gone: set[Gfid] = attrs.field(init=False, factory=set)
+    _began_ns: int = field(init=False, default=0)
+    _gone: set[Gfid] = field(init=False, factory=set)
     """The directories that were searched for in vain."""
-    _until: float | None = attrs.field(init=False, default=None)
+    _until: float | None = field(init=False, default=None)
     """When the search must end; None: there is none under way."""
 
     @property
@@ -100,6 +97,12 @@ class MovedDirectories:
         brick, parent = self.brick, ROOT_GFID
         for name in way:
             found = brick.find_and_repair(parent, brick.directory(parent), name)
-            if found.gfid == NULL_GFID and not brick.adopt(found, parent, Gfid(uuid.uuid4().bytes)):
+            if found.gfid == NULL_GFID and not brick.adopt(found, parent, _any_gfid()):
                 return
             parent = found.gfid
+
+
+def _any_gfid() -> Gfid:
+    import uuid  # here: few programs need it
+
+    return Gfid(uuid.uuid4().bytes)

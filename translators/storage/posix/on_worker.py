@@ -10,8 +10,6 @@ from functools import partial
 from threading import get_ident
 from typing import Any, TypeVar
 
-import attrs
-
 from volgraph.graph import (
     Acknowledged,
     Call,
@@ -26,7 +24,7 @@ from volgraph.graph import (
     ReadyReply,
     ReplyFuture,
 )
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .life import FopTable, PosixLife
 from .locking import LockFops
@@ -42,7 +40,7 @@ class WorkerFops:
     node: PosixLife
     objects: Objects
     locking: LockFops
-    _thread: int = attrs.field(init=False, default=0, repr=False)
+    _thread: int = field(init=False, default=0, repr=False)
     """The ident of the worker thread, once it has run a fop."""
 
     def sending(self, fops: FopTable) -> FopTable:

@@ -14,9 +14,7 @@ from volgraph.graph.disk import Disk
 from volgraph.graph.peers import name_of_user
 
 from ..name_rules import RESERVED_IN_ROOT, VOLUME_ID_KEY
-from . import sidecar
 from .brick import LANDFILL, LINK_REFUSED, UNLINKED, Brick
-from .copied_brick import recognise_copy
 from .disk_index import DiskIndex
 from .emptied import forget_mirrors_if_emptied
 from .handles import NEW, STAGED, Handles, handle_name
@@ -27,7 +25,6 @@ from .owner import Owner
 from .owner_access import take_back
 from .owners_disk import for_its_owner
 from .places import itself, where
-from .read_only_disk import ReadOnlyDisk
 from .sweeping import drop_handles_without_gfid
 from .trash import empty_trash
 from .unmounted import check_mounted
@@ -70,6 +67,8 @@ def open_brick(
             raise
         refused = error
     try:
+        from .read_only_disk import ReadOnlyDisk  # here: few programs need it
+
         brick = _open_to_read(ReadOnlyDisk(disk), directory, metadata, volume_id, new_gfid)
     except PermissionError:
         raise refused from None
@@ -114,7 +113,11 @@ def _open(
         brick = _assembled(disk, root_fd, fd, owner, store, index, links=_links_work(disk, fd))
         if mode == "xattr":
             _mark_root(brick, directory)
-        if isinstance(store, sidecar.SidecarMetadata):
+        else:
+            from .copied_brick import recognise_copy
+            from .sidecar import SidecarMetadata
+
+            assert isinstance(store, SidecarMetadata)
             recognise_copy(brick, store)
         owner.begin()
         _mend(brick)
@@ -243,6 +246,8 @@ def _check_volume(disk: Disk, directory: str, root_fd: int, wanted: str) -> None
 def _store(disk: Disk, directory: str, mode: str, read_only: bool = False) -> InodeMetadata:
     if mode == "xattr":
         return InodeMetadata(disk)
+    from . import sidecar  # here: SQLite takes long to import, and a brick with xattrs does without it
+
     return sidecar.SidecarMetadata(disk, f"{directory}/{RESERVED_IN_ROOT.decode()}/{sidecar.FILE_NAME}", read_only)
 
 

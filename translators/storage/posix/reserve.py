@@ -7,11 +7,9 @@ import math
 import os
 from contextlib import suppress
 
-import attrs
-
 from volgraph.graph import Call, fail
 from volgraph.graph.disk import Disk
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.options import OptionType, Share, percent, share
 from volgraph.graph.seams import Clock
 
@@ -48,9 +46,9 @@ class Reserve:
     wanted: Share
     privileged: bool
     spare_room: SpareRoom
-    _credit: float = attrs.field(init=False, default=0)
-    _next_look: float = attrs.field(init=False, default=-math.inf)
-    _full: bool = attrs.field(init=False, default=False)
+    _credit: float = field(init=False, default=0)
+    _next_look: float = field(init=False, default=-math.inf)
+    _full: bool = field(init=False, default=False)
 
     def __attrs_post_init__(self) -> None:
         if not self.wanted.of(1 << 62):

@@ -23,10 +23,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, ClassVar
 
-import attrs
-
 from volgraph.graph import ROOT_GFID, Gfid, fail
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from ..heal_index import index_of
 from .metadata import InodeMetadata
@@ -71,11 +69,11 @@ class SidecarMetadata(InodeMetadata):
 
     path: str
     read_only: bool = False
-    _database: sqlite3.Connection = attrs.field(init=False)
-    _log: int = attrs.field(init=False)
+    _database: sqlite3.Connection = field(init=False)
+    _log: int = field(init=False)
     """The log that sqlite writes first. It is opened at the start, because the brick's own user may lose access to the
     path."""
-    _depth: int = attrs.field(init=False, default=0)
+    _depth: int = field(init=False, default=0)
 
     def __attrs_post_init__(self) -> None:
         if not self.read_only:

@@ -16,10 +16,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
-import attrs
-
 from volgraph.graph.disk import Disk
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 R = TypeVar("R")
 
@@ -41,11 +39,11 @@ class SpareRoom:
     fd: int
     give_back: Callable[[], None]
     """Gives back room that is taken for a while only."""
-    held: int = attrs.field(init=False, default=0)
+    held: int = field(init=False, default=0)
     """How many bytes the file holds."""
-    short: bool = attrs.field(init=False, default=False)
+    short: bool = field(init=False, default=False)
     """A mark has found no room. Until there is some again, marks take as little as possible."""
-    _wanted: int = attrs.field(init=False, default=0)
+    _wanted: int = field(init=False, default=0)
 
     def hold(self, wanted: int, free: int, total: int) -> None:
         """The disk has so much room: take what is `wanted`, or more on a small disk, if room gets scarce and there is

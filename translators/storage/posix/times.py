@@ -15,7 +15,7 @@ from contextlib import suppress
 import attrs
 
 from volgraph.graph import ROOT_GFID, Gfid, Iatt
-from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.lazy_attrs import define, field, frozen
 from volgraph.graph.stamps import Stamp
 from volgraph.graph.types import STAT_FIELDS, Stat, StatLike
 
@@ -88,7 +88,7 @@ class KeptTimes:
     them."""
 
     brick: Brick
-    _known: dict[Gfid, Times | None] = attrs.field(factory=dict, init=False)
+    _known: dict[Gfid, Times | None] = field(factory=dict, init=False)
 
     @classmethod
     def of_brick(cls, brick: Brick) -> KeptTimes | None:

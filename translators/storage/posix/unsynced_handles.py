@@ -11,11 +11,9 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-import attrs
-
 from volgraph.graph import Gfid
 from volgraph.graph.disk import Disk
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .handles import handle_name
 
@@ -57,10 +55,10 @@ def _sync_folder(disk: Disk, glusterfs_fd: int, folder: bytes) -> None:
 class UnsyncedHandles:
     """The objects that got a name since the last fsyncdir, by directory."""
 
-    _named: dict[Gfid, dict[Gfid, int]] = attrs.field(factory=dict, init=False)
-    _count: int = attrs.field(init=False, default=0)
-    _number: int = attrs.field(init=False, default=0)
-    _overflow: int = attrs.field(init=False, default=0)
+    _named: dict[Gfid, dict[Gfid, int]] = field(factory=dict, init=False)
+    _count: int = field(init=False, default=0)
+    _number: int = field(init=False, default=0)
+    _overflow: int = field(init=False, default=0)
 
     def named(self, parent: Gfid, gfid: Gfid) -> None:
         """An object gets a name in a directory, or another handle."""

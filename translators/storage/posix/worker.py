@@ -11,10 +11,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-import attrs
-
 from volgraph.graph import ReadyReply, ReplyFuture, fail
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.seams import Blocking, Clock
 
 R = TypeVar("R")
@@ -35,15 +33,15 @@ class Worker:
     clock: Clock
     patience: float = math.inf
     hangs: Callable[[], None] = lambda: None
-    era: int = attrs.field(init=False, default=0)
+    era: int = field(init=False, default=0)
     """Counts how often all calls were given up. A call that was queued in an earlier era does not run any more."""
-    closed: bool = attrs.field(init=False, default=False)
-    _on_the_way: dict[ReplyFuture[Any], None] = attrs.field(init=False, factory=dict)
+    closed: bool = field(init=False, default=False)
+    _on_the_way: dict[ReplyFuture[Any], None] = field(init=False, factory=dict)
     """The calls that have not returned yet, given up or not."""
-    _first_since: float = attrs.field(init=False, default=0.0)
+    _first_since: float = field(init=False, default=0.0)
     """When the oldest of these calls began. There is one thread, and it keeps the order."""
-    _begun: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
-    _idle: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
+    _begun: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
+    _idle: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
 
     def run(self, call: Callable[..., R], *args: object) -> ReplyFuture[R] | ReadyReply[R]:
         """Run a call, unless it is given up before it begins. EAGAIN too many calls wait already."""

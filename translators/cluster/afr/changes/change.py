@@ -7,8 +7,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-import attrs
-
 from volgraph.graph import (
     Answers,
     Call,
@@ -23,7 +21,7 @@ from volgraph.graph import (
     outcome_unknown,
     wind,
 )
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import NOTHING, Missed, Stood, copy_tag, ours
 
 from ..changelog import Kind
@@ -50,20 +48,20 @@ class Change(Generic[R]):
     asks: Xdata | None = None
     """Questions for the children, besides those in the xdata of the call."""
 
-    generation: int = attrs.field(init=False)
+    generation: int = field(init=False)
     """The value of `Copies.generation` when the fop was wound."""
-    done_on: frozenset[int] = attrs.field(init=False, default=frozenset())
-    blame: frozenset[int] = attrs.field(init=False, default=frozenset())
+    done_on: frozenset[int] = field(init=False, default=frozenset())
+    blame: frozenset[int] = field(init=False, default=frozenset())
     """The children that missed the change."""
-    owed: frozenset[int] = attrs.field(init=False, default=frozenset())
+    owed: frozenset[int] = field(init=False, default=frozenset())
     """`blame`, and the copies that the spec leaves out."""
-    error: OSError | None = attrs.field(init=False, default=None)
-    over: bool = attrs.field(init=False, default=False)
+    error: OSError | None = field(init=False, default=None)
+    over: bool = field(init=False, default=False)
     """The last phase is done. Only for a change in an open transaction."""
-    _answers: Answers[R] = attrs.field(init=False)
-    _outcomes: Sequence[Outcome[R]] | dict[int, Outcome[R]] = attrs.field(init=False, default=())
+    _answers: Answers[R] = field(init=False)
+    _outcomes: Sequence[Outcome[R]] | dict[int, Outcome[R]] = field(init=False, default=())
     """By the index of the child. A list if every child has answered."""
-    _reply: R | None = attrs.field(init=False, default=None)
+    _reply: R | None = field(init=False, default=None)
 
     @property
     def reply(self) -> R:

@@ -33,7 +33,7 @@ from volgraph.graph import (
     outcome_unknown,
 )
 from volgraph.graph.answers import answers_of, replies_at_once
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import (
     MOVED,
     NOTHING,
@@ -83,7 +83,7 @@ class NameChange(Change[R]):
     """The directory that the change removes or replaces, if there is one."""
     begin_newborn: Callable[[Gfid], None] | None = None
     """For a `create`: called when it was sent, with the gfid of the new file."""
-    let_go: Callable[[], None] | None = attrs.field(init=False, default=None)
+    let_go: Callable[[], None] | None = field(init=False, default=None)
     """For the removal of a directory in an open transaction: gives back the directory itself, which was kept locked."""
 
     @property
@@ -229,11 +229,11 @@ def _is_stale(error: OSError) -> bool:
 class Move(NameChange[Renamed]):
     """A rename that was begun while a child is still asked what stands at the new name."""
 
-    seen: Gfid | None = attrs.field(kw_only=True)
+    seen: Gfid | None = field(kw_only=True)
     """What the caller has seen at the new name. None: it replaces whatever stands there, in all its versions."""
-    old: Loc = attrs.field(kw_only=True)
-    looking: ReplyFuture[Iatt | None] = attrs.field(kw_only=True)
-    in_the_way: bool = attrs.field(init=False, default=False)
+    old: Loc = field(kw_only=True)
+    looking: ReplyFuture[Iatt | None] = field(kw_only=True)
+    in_the_way: bool = field(init=False, default=False)
     """The move has to look first. It has changed nothing."""
 
     def operate(self) -> Phases[None]:

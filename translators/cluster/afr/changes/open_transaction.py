@@ -6,10 +6,8 @@ import errno
 from collections import deque
 from typing import Protocol
 
-import attrs
-
 from volgraph.graph import Gfid, ReplyFuture, fail
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .transaction import Transaction
 
@@ -24,27 +22,27 @@ class Claim(Protocol):
 class OpenTransaction(Transaction):
     """Changes that overlap take turns, so that all copies see them in the same order."""
 
-    single: bool = attrs.field(kw_only=True, default=False)
+    single: bool = field(kw_only=True, default=False)
     """It serves one change only, whose caller waits for the end of the transaction."""
-    newborn: bool = attrs.field(kw_only=True, default=False)
+    newborn: bool = field(kw_only=True, default=False)
     """The file is still being made, and has no fd yet."""
-    closing: bool = attrs.field(init=False, default=False)
+    closing: bool = field(init=False, default=False)
     """No further change may join."""
-    opened_at: int = attrs.field(init=False, default=0)
+    opened_at: int = field(init=False, default=0)
     """The value of `Copies.moment` after the pre-op; 0 before."""
-    opened: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
+    opened: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
     """Settled when changes may join, or when the transaction has failed to begin."""
-    over: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
+    over: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
     """Settled when the last phase is done."""
-    users: int = attrs.field(init=False, default=0)
+    users: int = field(init=False, default=0)
     """How many changes have joined and not left yet."""
-    used: bool = attrs.field(init=False, default=False)
+    used: bool = field(init=False, default=False)
     """A change has joined since the sweep last looked."""
-    renewals: int = attrs.field(init=False, default=0)
+    renewals: int = field(init=False, default=0)
     """How often the sweep found the transaction in use, and left it open."""
-    _busy: list[Claim] = attrs.field(init=False, factory=list)
+    _busy: list[Claim] = field(init=False, factory=list)
     """The claims of the changes whose turn it is."""
-    _waiting: deque[tuple[Claim, ReplyFuture[None]]] = attrs.field(init=False, factory=deque)
+    _waiting: deque[tuple[Claim, ReplyFuture[None]]] = field(init=False, factory=deque)
     """The claims of the changes that wait, in the order in which they came, and the future that gives each its turn."""
 
     @property

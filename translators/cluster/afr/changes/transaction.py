@@ -33,11 +33,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-import attrs
-
 from volgraph.graph import Answers, Call, Fd, Gfid, Loc, Outcome, Translator, XattropKind, Xdata, fail, outcome_unknown
 from volgraph.graph.errors import CopiesDiffer
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import MISSED_KEY, Missed, pack
 
 from ..changelog import NOBODY, Kind, Record, packed
@@ -63,73 +61,73 @@ class Transaction:
     """Empty while the lock is put off (see `unlocked`)."""
     marked: Sequence[Loc | Fd]
     """The objects that carry the changelog: the file, or the directories whose names change."""
-    own_mark: bool = attrs.field(kw_only=True, default=False)
+    own_mark: bool = field(kw_only=True, default=False)
     """The marks stand under a key that only volgraph reads (see `changelog`)."""
 
-    gfids: list[Gfid] = attrs.field(init=False)
+    gfids: list[Gfid] = field(init=False)
     """Those of `marked`."""
-    call: Call = attrs.field(init=False)
+    call: Call = field(init=False)
     """For locks and the changelog. It belongs to no client, because locks and marks must outlive the connection that
     asked for the change."""
-    steps: Steps = attrs.field(init=False)
-    began: int = attrs.field(init=False)
+    steps: Steps = field(init=False)
+    began: int = field(init=False)
     """The value of `Copies.moment` at the beginning."""
-    live: set[int] = attrs.field(init=False)
+    live: set[int] = field(init=False)
     """The children that still take part: none of them has gone, failed a phase or missed a change."""
-    good: frozenset[int] = attrs.field(init=False)
+    good: frozenset[int] = field(init=False)
     """The children whose copies are good for this kind of change."""
-    good_in_all: frozenset[int] = attrs.field(init=False)
+    good_in_all: frozenset[int] = field(init=False)
     """The good children that no copy blames for any kind of change. Their replies also tell the right attributes."""
-    behind: frozenset[int] = attrs.field(init=False, default=NOBODY)
+    behind: frozenset[int] = field(init=False, default=NOBODY)
     """For names: the children that take part though they are not good for this directory (docs/replication.md)."""
-    blamed: frozenset[int] = attrs.field(init=False, default=frozenset())
+    blamed: frozenset[int] = field(init=False, default=frozenset())
     """The children that missed a change which succeeded."""
-    on_record: frozenset[int] = attrs.field(init=False, default=frozenset())
+    on_record: frozenset[int] = field(init=False, default=frozenset())
     """Those of `blamed` against which a quorum has the blame on disk."""
-    announced: bool = attrs.field(init=False, default=False)
+    announced: bool = field(init=False, default=False)
     """The pre-op was sent, perhaps not to all children: the post-op has to take its marks back."""
-    outcome_unknown: bool = attrs.field(init=False, default=False)
+    outcome_unknown: bool = field(init=False, default=False)
     """The outcome of some change is unknown: the marks of the pre-op stay until a healer has compared the copies."""
-    moved: Loc | None = attrs.field(init=False, default=None)
+    moved: Loc | None = field(init=False, default=None)
     """An object that some copies did not move to its new directory, once this is on record on the object itself."""
-    unstable: bool = attrs.field(init=False, default=False)
+    unstable: bool = field(init=False, default=False)
     """Bytes were overwritten, and not fsynced yet."""
-    unsaved: OSError | None = attrs.field(init=False, default=None)
+    unsaved: OSError | None = field(init=False, default=None)
     """Why the fsync failed: the written bytes may be on no disk."""
-    error: OSError | None = attrs.field(init=False, default=None)
+    error: OSError | None = field(init=False, default=None)
     """Why the transaction could not begin, or why too few copies have the blame on disk."""
-    size: int | None = attrs.field(init=False, default=None)
+    size: int | None = field(init=False, default=None)
     """The size of the file, if it is known. Appended bytes go there."""
-    failures: list[Outcome[Any]] = attrs.field(init=False, factory=list)
+    failures: list[Outcome[Any]] = field(init=False, factory=list)
     """The outcomes of the children that failed a phase."""
-    granted: list[tuple[Lock, int]] = attrs.field(init=False, factory=list)
+    granted: list[tuple[Lock, int]] = field(init=False, factory=list)
     """Which child holds which lock."""
-    missed: dict[Gfid, list[Missed]] = attrs.field(init=False, factory=dict)
+    missed: dict[Gfid, list[Missed]] = field(init=False, factory=dict)
     """What exactly the blamed copies missed, by the object that carries the blame. It goes out with the next xattrop of
     that object."""
-    stand_ins: frozenset[int] = attrs.field(init=False, default=NOBODY)
+    stand_ins: frozenset[int] = field(init=False, default=NOBODY)
     """For the bytes of a file: the copies that are to hold none. They get no change, and count as witnesses."""
-    pre_op_sent: Answers[Any] | None = attrs.field(init=False, default=None)
+    pre_op_sent: Answers[Any] | None = field(init=False, default=None)
     """The answers, if lock and pre-op were sent before `begin`."""
-    _asked: bool = attrs.field(init=False, default=False)
+    _asked: bool = field(init=False, default=False)
     """A child has answered the pre-op."""
-    _not_found: dict[int, Loc | Fd] = attrs.field(init=False, factory=dict)
+    _not_found: dict[int, Loc | Fd] = field(init=False, factory=dict)
     """By child, the object that it did not find when it was to lock it. Before the pre-op it is checked why."""
-    _unblamed: frozenset[int] = attrs.field(init=False)
+    _unblamed: frozenset[int] = field(init=False)
     """The children that were not blamed for this kind of change when the transaction began. Suspects may be among
     them."""
-    _lacking_bytes: frozenset[int] = attrs.field(init=False, default=frozenset())
+    _lacking_bytes: frozenset[int] = field(init=False, default=frozenset())
     """The children that are blamed for bytes that they missed before this transaction."""
-    _returned: frozenset[int] = attrs.field(init=False, default=frozenset())
+    _returned: frozenset[int] = field(init=False, default=frozenset())
     """These, and the children that are blamed for attributes: their size or mtime may be on record."""
-    _incomplete: Mapping[int, Record] = attrs.field(init=False, default={})
+    _incomplete: Mapping[int, Record] = field(init=False, default={})
     """The children that say of themselves that they have only a part of the file, with their marks."""
-    _refusing: frozenset[int] = attrs.field(init=False, default=frozenset())
+    _refusing: frozenset[int] = field(init=False, default=frozenset())
     """The children that are in reach, and have refused bytes, as a full disk does. They may hold the first of several
     changes, or a part of one. They are told so together with the blame."""
-    _last_call: Call | None = attrs.field(init=False, default=None)
+    _last_call: Call | None = field(init=False, default=None)
     """The last call that `owned` was asked for, and what it returned."""
-    _last_call_owned: Call = attrs.field(init=False)
+    _last_call_owned: Call = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self.gfids = [target.gfid for target in self.marked]

@@ -13,10 +13,8 @@ from __future__ import annotations
 import errno
 from collections.abc import Collection
 
-import attrs
-
 from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, State, Translator, children_first, fail
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.sockets import Sockets
 from volgraph.translators.storage.leaf import DOMAIN_PREFIX
 
@@ -32,14 +30,14 @@ AGAIN_SECONDS = 0.3
 @define(eq=False)
 class DoingWithout:
     afr: ReplicaSet
-    kept_out: set[int] = attrs.field(init=False, factory=set)
-    _away: set[int] = attrs.field(init=False, factory=set)
+    kept_out: set[int] = field(init=False, factory=set)
+    _away: set[int] = field(init=False, factory=set)
     """The copies that went down, and have not taken part again."""
-    _locked: dict[int, set[int]] = attrs.field(init=False, factory=dict)
+    _locked: dict[int, set[int]] = field(init=False, factory=dict)
     """By server, the copies for which a lock was taken there."""
-    _told: Collection[int] = attrs.field(init=False, default=())
+    _told: Collection[int] = field(init=False, default=())
     """The servers that took part at the last call. Any other one may have lost its locks."""
-    _call: Call | None = attrs.field(init=False, default=None)
+    _call: Call | None = field(init=False, default=None)
 
     def tell(self) -> None:
         """To be called when a copy comes or goes, falls behind, or is known to be healed. Nothing is waited for."""

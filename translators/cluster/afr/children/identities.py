@@ -20,9 +20,7 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 from types import MappingProxyType
 
-import attrs
-
-from volgraph.graph.lazy_attrs import frozen
+from volgraph.graph.lazy_attrs import field, frozen
 from volgraph.translators.storage.heal_index import ID_BYTES as ID_BYTES
 
 NO_ID = bytes(ID_BYTES)
@@ -91,7 +89,7 @@ class Admission:
     """Which children take part, why the others do not, and at first use which identity is to be written next."""
 
     admitted: frozenset[int]
-    reasons: Mapping[int, str] = attrs.field(factory=dict)
+    reasons: Mapping[int, str] = field(factory=dict)
     write: tuple[int, Identity, int] | None = None
     """The child, its identity, and the flags of setxattr."""
     first_use: bool = False

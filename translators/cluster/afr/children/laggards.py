@@ -22,8 +22,6 @@ from collections.abc import Awaitable, Callable, Collection, KeysView, Mapping, 
 from functools import partial
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
-import attrs
-
 from volgraph.graph import (
     Answers,
     Call,
@@ -39,7 +37,7 @@ from volgraph.graph import (
     fan_out,
     wind,
 )
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.seams import Clock
 
 from ..changes.phases import Phase, Wait
@@ -76,11 +74,11 @@ class Fence:
 
     owed: int = 0
     """How many answers are still to come."""
-    unlocks: list[Unlock] = attrs.field(factory=list)
+    unlocks: list[Unlock] = field(factory=list)
     """To be sent when all answers have come."""
-    returned: list[Unlock] = attrs.field(factory=list)
+    returned: list[Unlock] = field(factory=list)
     """Unlocks that did not reach all of a cluster, as it went down. They are sent again when it is up."""
-    released: list[Fd] = attrs.field(factory=list)
+    released: list[Fd] = field(factory=list)
     """Fds that callers have closed. The child may still open them late, so they are released again at the end."""
 
 

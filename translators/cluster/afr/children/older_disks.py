@@ -24,11 +24,10 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 import anyio.lowlevel
-import attrs
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Translator, XattropKind, children_first
 from volgraph.graph.keys import HANDLE_TIME_KEY
-from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.lazy_attrs import define, field, frozen
 from volgraph.graph.missed import ALIKE_NS, CLOCKS_DIFFER_NS, MISSED_KEY, NOTHING, Missed, Stood, copy_tag, pack
 
 from ..changelog import Kind, Record
@@ -132,7 +131,7 @@ class OlderDisk:
     child: int
     witnesses: Collection[int]
     last_use: LastUse
-    _own_changes: dict[Gfid, Sequence[Missed]] = attrs.field(init=False, factory=dict)
+    _own_changes: dict[Gfid, Sequence[Missed]] = field(init=False, factory=dict)
     """By directory in which this disk alone has taken changes: what it has on record of them."""
 
     def _is_earlier(self, old: Iatt, now: Iatt) -> bool:

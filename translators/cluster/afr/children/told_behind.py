@@ -16,10 +16,8 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-import attrs
-
 from volgraph.graph import children_first
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.own_folder import folder_of, own_folder
 from volgraph.graph.sockets import Sockets
 
@@ -35,7 +33,7 @@ class ToldBehind:
     afr: ReplicaSet
     given_up: bool = False
     """A person has given up the newer copy in this program, or it is about to end."""
-    _own: dict[int, tuple[Path, int]] = attrs.field(init=False, factory=dict)
+    _own: dict[int, tuple[Path, int]] = field(init=False, factory=dict)
     """By child, the note that this program has left, with the descriptor that has the lock."""
 
     def may_serve(self, admitted: Collection[int], identities: Identities) -> frozenset[int]:

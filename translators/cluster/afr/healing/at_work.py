@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sized
 
-import attrs
-
 from volgraph.graph import Gfid
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.seams import Clock
 
 from .pace import Pace
@@ -25,10 +23,10 @@ class AtWork:
     done: int = 0
     waiting: Sized = ()
     """Those that wait for their turn."""
-    _parts: dict[Gfid, float] = attrs.field(init=False, factory=dict)
+    _parts: dict[Gfid, float] = field(init=False, factory=dict)
     """For each long file that is being healed: how much of it is done, between 0 and 1."""
-    _most: int = attrs.field(init=False, default=0)
-    _began: float = attrs.field(init=False)
+    _most: int = field(init=False, default=0)
+    _began: float = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self._began = self._clock.monotonic()

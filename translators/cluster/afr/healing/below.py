@@ -23,11 +23,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-import attrs
-
 from volgraph.graph import Gfid
 from volgraph.graph.graph import own_nodes
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from ..changelog import COUNTERS, NONE, Kind, Record, packed, unpacked
 from ..reads.inspecting import ABSENT, copies_of, look
@@ -43,9 +41,9 @@ HEALED_FROM_ABOVE = (Kind.METADATA, Kind.DATA)
 class Torn:
     """The children below which copies are in split-brain."""
 
-    nodes: dict[Kind, dict[int, list[ReplicaSet]]] = attrs.field(factory=lambda: defaultdict(dict))
+    nodes: dict[Kind, dict[int, list[ReplicaSet]]] = field(factory=lambda: defaultdict(dict))
     """By kind of change and by child: the afrs whose copies are in split-brain."""
-    records: list[Record] = attrs.field(factory=list)
+    records: list[Record] = field(factory=list)
     """What the copies below these children say of all children."""
 
     @property

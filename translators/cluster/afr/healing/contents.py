@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 import anyio.lowlevel
-import attrs
 
 from volgraph.graph import (
     SEEK_DATA,
@@ -30,7 +29,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.keys import MARKS_FIRST_KEY
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import Stood
 
 from ..changelog import Kind
@@ -232,20 +231,20 @@ class Rewriting:
     """The copies that are rewritten. A copy leaves this set when a step fails on it."""
     lets_changes_in: bool
     """Not if it is in doubt which copy is right: then the copies have to be equal before a client changes them."""
-    errors: dict[int, OSError] = attrs.field(init=False, factory=dict)
+    errors: dict[int, OSError] = field(init=False, factory=dict)
     """Why each copy that has left did so."""
-    fd: Fd = attrs.field(init=False)
-    _had: Mapping[int, Iatt] = attrs.field(init=False)
+    fd: Fd = field(init=False)
+    _had: Mapping[int, Iatt] = field(init=False)
     """The attributes of all copies before the first write."""
-    _capabilities: Mapping[int, Any] = attrs.field(init=False)
+    _capabilities: Mapping[int, Any] = field(init=False)
     """Those of all copies before the first write."""
-    _locked_until: float = attrs.field(init=False)
+    _locked_until: float = field(init=False)
     """When clients that wait have their turn."""
-    _far: frozenset[int] = attrs.field(init=False)
+    _far: frozenset[int] = field(init=False)
     """The remote copies. On a disk of this host it takes as long to compare a piece as to write it."""
-    _unlike: int = attrs.field(init=False, default=0)
+    _unlike: int = field(init=False, default=0)
     """How many pieces in a row were found to differ."""
-    _sent_unseen: int = attrs.field(init=False, default=0)
+    _sent_unseen: int = field(init=False, default=0)
     """How many of the next pieces are sent without a comparison."""
 
     def __attrs_post_init__(self) -> None:

@@ -5,10 +5,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-import attrs
-
 from volgraph.graph import Gfid
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 MANY = 100
 """Up to so many are never too many."""
@@ -20,7 +18,7 @@ SHARE = 10
 class CountedEdits:
     """The edits that a heal has met."""
 
-    files: set[Gfid] = attrs.field(factory=set)
+    files: set[Gfid] = field(factory=set)
     compared: int = 0
     """How many files were compared. 0: only some were looked at, so that their share tells nothing."""
     counting: bool = False

@@ -35,7 +35,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.errors import DAMAGED, CopiesDiffer
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from ..changelog import ZEROS, Kind
 from ..copies import QUICK_BYTES_MAX
@@ -151,21 +151,21 @@ def untold(item: object) -> None:
 class WholeRun(Run):
     """One heal of many objects, and its results so far."""
 
-    outcome: dict[Gfid, tuple[Result, HealItem]] = attrs.field(factory=dict)
+    outcome: dict[Gfid, tuple[Result, HealItem]] = field(factory=dict)
     """By object: the result of its last heal. Objects that needed none are left out."""
-    moved: set[Gfid] = attrs.field(factory=set)
+    moved: set[Gfid] = field(factory=set)
     """Objects with marks that say that a copy missed a move."""
-    unhealed: set[Gfid] = attrs.field(factory=set)
+    unhealed: set[Gfid] = field(factory=set)
     """What the present pass has left."""
-    waiting: set[Gfid] = attrs.field(factory=set)
+    waiting: set[Gfid] = field(factory=set)
     """Objects that are left only because other directories have to be healed first."""
-    hindered: set[Gfid] = attrs.field(factory=set)
+    hindered: set[Gfid] = field(factory=set)
     """Directories that are left for another reason."""
     mended: bool = False
     """The present pass has mended something, perhaps not everything of an object."""
     meets_others: bool = False
     """The present pass has left something that another program is healing."""
-    pauses: Iterator[float] = attrs.field(factory=lambda: iter(()))
+    pauses: Iterator[float] = field(factory=lambda: iter(()))
     """How long to wait for other programs, each time when they have all that is left."""
     told: Callable[[HealItem], object] = untold
     """Called with each object as soon as it is healed."""
@@ -211,31 +211,31 @@ class Crawler:
     """The healer of one afr. It works on request, and by itself when a child comes back."""
 
     afr: ReplicaSet
-    trouble: str = attrs.field(init=False, default="")
+    trouble: str = field(init=False, default="")
     """For people: the error that ended the last heal of everything."""
-    listeners: list[Listener] = attrs.field(init=False, factory=list)
+    listeners: list[Listener] = field(init=False, factory=list)
     """Called after every heal, also after those in the background."""
-    after_accept: list[HealReport] | None = attrs.field(init=False, default=None)
+    after_accept: list[HealReport] | None = field(init=False, default=None)
     """What was healed since a person has accepted a copy. The command that did so reports it with its own heal, which
     begins a moment later."""
-    at_work: AtWork | None = attrs.field(init=False, default=None)
+    at_work: AtWork | None = field(init=False, default=None)
     """The heal of everything that is at work now."""
-    lacking: Mapping[Gfid, frozenset[int]] = attrs.field(init=False, factory=dict)
+    lacking: Mapping[Gfid, frozenset[int]] = field(init=False, factory=dict)
     """What the last search for `candidates` has seen: by directory, the copies that lack objects in it. Only if a copy
     has other users: a GlusterFS volume loses files with a brick, and no mark tells."""
-    pause: float = attrs.field(init=False, default=PAUSE_SECONDS)
-    _came_back_before: dict[Gfid, tuple[NameChange, ...]] = attrs.field(init=False, factory=dict)
+    pause: float = field(init=False, default=PAUSE_SECONDS)
+    _came_back_before: dict[Gfid, tuple[NameChange, ...]] = field(init=False, factory=dict)
     """By directory: names of an old disk that a caller has looked up before the heal came to them. It reports them."""
-    _groups: dict[tuple[str, ...], tuple[str, ...]] = attrs.field(init=False, factory=dict)
+    _groups: dict[tuple[str, ...], tuple[str, ...]] = field(init=False, factory=dict)
     """The groups of copies that reports name."""
-    _too_many_edits: Collection[Gfid] = attrs.field(init=False, default=())
+    _too_many_edits: Collection[Gfid] = field(init=False, default=())
     """Files that were edited on a disk itself, if the last heal of everything has found too many."""
-    _pausing: bool = attrs.field(init=False, default=False)
-    _wanted: bool = attrs.field(init=False, default=False)
-    _running: ReplyFuture[None] | None = attrs.field(init=False, default=None)
-    _turn: anyio.Lock = attrs.field(init=False, factory=anyio.Lock)
-    _began: float = attrs.field(init=False)
-    _faults: Faults = attrs.field(init=False)
+    _pausing: bool = field(init=False, default=False)
+    _wanted: bool = field(init=False, default=False)
+    _running: ReplyFuture[None] | None = field(init=False, default=None)
+    _turn: anyio.Lock = field(init=False, factory=anyio.Lock)
+    _began: float = field(init=False)
+    _faults: Faults = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self._faults = Faults(self.afr.name)

@@ -14,9 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from traceback import extract_tb
 
-import attrs
-
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from .healing import NotNow, SplitBrain
 
@@ -28,7 +26,7 @@ class Faults:
     """Tells the faults of one healer."""
 
     _mirror: str
-    _traced: set[str] = attrs.field(init=False, factory=set)
+    _traced: set[str] = field(init=False, factory=set)
     """The faults of which the log has the traceback. The same one may meet a million files."""
 
     def tell(self, fault: Exception, what: object) -> str:

@@ -18,8 +18,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from enum import Enum
 from typing import Any, ParamSpec, TypeVar
 
-import attrs
-
 from volgraph.graph import (
     ROOT_GFID,
     Call,
@@ -38,7 +36,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.keys import GATHERED_SYNC_KEY
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import MISSED_KEY, Missed, Stood, copy_tag, ours, pack
 from volgraph.graph.stamps import stamped
 from volgraph.translators.cluster.synced_root import NEVER_SYNCED
@@ -122,51 +120,51 @@ def nothing(*_: object) -> None:
 class Run:
     """What the heals of several objects share."""
 
-    strays: dict[tuple[int, Gfid], Loc] = attrs.field(factory=dict)
+    strays: dict[tuple[int, Gfid], Loc] = field(factory=dict)
     """By child and object: a place where the object stands, but should not. It is moved from there to its right
     place."""
-    whereabouts: Whereabouts = attrs.field(factory=Whereabouts)
-    suspicious: set[Gfid] = attrs.field(factory=set)
+    whereabouts: Whereabouts = field(factory=Whereabouts)
+    suspicious: set[Gfid] = field(factory=set)
     """Objects whose copies are compared although no mark says that they differ."""
     thorough: bool = False
     """The copies of every object are compared."""
-    policy: Policy = attrs.field(factory=Policy)
+    policy: Policy = field(factory=Policy)
     """The rule that decides conflicts; an empty one decides none."""
     resolving: bool = False
     """A person has just given this rule. Then attributes are compared, too, as no mark tells of a conflict in them."""
     name: bytes = b""
     """The one name in a directory that the rule decides; empty: all names."""
-    names: dict[Gfid, tuple[Gfid, bytes]] = attrs.field(factory=dict)
+    names: dict[Gfid, tuple[Gfid, bytes]] = field(factory=dict)
     """Where the objects of the healed directories stand: the directory, and the name in it."""
-    with_two_places: set[Gfid] = attrs.field(factory=set)
+    with_two_places: set[Gfid] = field(factory=set)
     """Directories that have different places on two copies. The present pass could not tell which one counts."""
-    crossed: set[Gfid] = attrs.field(factory=set)
+    crossed: set[Gfid] = field(factory=set)
     """Directories that would have to be moved into themselves."""
-    leaders: dict[Gfid, int] = attrs.field(factory=dict)
+    leaders: dict[Gfid, int] = field(factory=dict)
     """By object, the child that decides where it stands, whatever is on record (see `deadlocks`)."""
     ranks: Sequence[int] = ()
     """The children in the order in which they become the leaders of directories."""
-    remarks: dict[Gfid, list[str]] = attrs.field(factory=dict)
+    remarks: dict[Gfid, list[str]] = field(factory=dict)
     """For people, by directory: what the heal has joined, and the moves that it has undone."""
     searches_places: bool = False
     """The trees are searched for such directories. That takes long, so it is done only if nothing else helps."""
-    made: dict[Gfid, set[int]] = attrs.field(factory=dict)
+    made: dict[Gfid, set[int]] = field(factory=dict)
     """The empty files that this heal has made, and on which children. It is on record that the volume itself writes
     them."""
-    renamed: set[Gfid] = attrs.field(factory=set)
+    renamed: set[Gfid] = field(factory=set)
     """Files that have waited for their directory, as a copy had them at another name (see `renamed_files`)."""
     makes_none_whole: bool = False
     """A brick has said that it cannot make a file together with its contents and marks."""
-    out_of_reach: dict[Gfid, set[int]] = attrs.field(factory=dict)
+    out_of_reach: dict[Gfid, set[int]] = field(factory=dict)
     """By object, the children that may lack it because something damaged stands at its name, or above it."""
-    unreadable: dict[Gfid, set[int]] = attrs.field(factory=dict)
+    unreadable: dict[Gfid, set[int]] = field(factory=dict)
     """By directory, the children whose disk cannot list it."""
 
     may_soon_end: Callable[[], bool] = never
     """May the program end at any moment? See `unbroken`."""
-    pace: Pace = attrs.field(factory=Pace)
+    pace: Pace = field(factory=Pace)
     at_work: AtWork | None = None
-    edits: CountedEdits = attrs.field(factory=CountedEdits)
+    edits: CountedEdits = field(factory=CountedEdits)
     """The files that were edited on a disk itself."""
     bricks_remember: bool = True
     """False: a brick has said that it does not know how its files looked when all copies were equal."""
@@ -190,52 +188,52 @@ class Healing:
     afr: ReplicaSet
     gfid: Gfid
     call: Call
-    run: Run = attrs.field(factory=Run)
+    run: Run = field(factory=Run)
     rests: Callable[[], None] = nothing
     """Called before the heal waits for disks. Afterwards it changes no names."""
     heals_along: Callable[[Collection[Gfid]], None] = nothing
     """Called with the files that are healed together with this directory."""
     some_copies: bool = False
     """Go on without children that are away or lack the object. Allowed only for steps that take nothing from a copy."""
-    members: list[int] = attrs.field(init=False, factory=list)
+    members: list[int] = field(init=False, factory=list)
     """The children that take part. Each is healed, or heals others."""
-    found: dict[int, Copy] = attrs.field(init=False, factory=dict)
+    found: dict[int, Copy] = field(init=False, factory=dict)
     """All copies of the object."""
-    copies: dict[int, Copy] = attrs.field(init=False, factory=dict)
+    copies: dict[int, Copy] = field(init=False, factory=dict)
     """The copies that have what is healed now: all, but for the bytes of a file that some are not to hold."""
-    kind: Kind | None = attrs.field(init=False, default=None)
+    kind: Kind | None = field(init=False, default=None)
     """The kind of change that is healed now."""
-    xattrs: dict[int, dict[str, Any]] = attrs.field(init=False, factory=dict)
-    damaged: frozenset[int] = attrs.field(init=False, default=frozenset())
+    xattrs: dict[int, dict[str, Any]] = field(init=False, factory=dict)
+    damaged: frozenset[int] = field(init=False, default=frozenset())
     """The children whose disk finds the object damaged. They take no part."""
-    damaged_names: dict[bytes, set[int]] = attrs.field(init=False, factory=dict)
+    damaged_names: dict[bytes, set[int]] = field(init=False, factory=dict)
     """By name in this directory, the children on which something damaged stands there. Names of which the heal of the
     object itself tells are left out."""
-    blamed: set[int] = attrs.field(init=False, factory=set)
+    blamed: set[int] = field(init=False, factory=set)
     """The children that a copy has blamed for anything, at any inspection so far."""
-    right: frozenset[int] = attrs.field(init=False, default=frozenset())
+    right: frozenset[int] = field(init=False, default=frozenset())
     """The copies that a person has chosen in a conflict."""
-    without_version: frozenset[int] = attrs.field(init=False, default=frozenset())
+    without_version: frozenset[int] = field(init=False, default=frozenset())
     """The copies that a conflict is not about, as nothing was written to them yet."""
-    because: str = attrs.field(init=False, default="")
+    because: str = field(init=False, default="")
     """For people: how the copies came to differ, as far as that is known."""
-    followed: bool = attrs.field(init=False, default=False)
+    followed: bool = field(init=False, default=False)
     """The other copies get an edit that was made on a disk itself."""
-    removed: list[NameChange] = attrs.field(init=False, factory=list)
+    removed: list[NameChange] = field(init=False, factory=list)
     """The names that were removed in this directory and below, but for those that another object takes."""
-    came_back: dict[bytes, int] = attrs.field(init=False, factory=dict)
+    came_back: dict[bytes, int] = field(init=False, factory=dict)
     """Names in this directory that may have been removed, each with the child that still had it (see
     `Names._comes_back`). Each counts once, however many copies get it."""
-    made_whole: Sequence[Healing] = attrs.field(init=False, default=())
+    made_whole: Sequence[Healing] = field(init=False, default=())
     """The files in this directory that copies lacked, and that are equal on all copies now."""
-    _on_record: OnRecord | None = attrs.field(init=False, default=None)
-    seconds_left: float = attrs.field(init=False, default=math.inf)
+    _on_record: OnRecord | None = field(init=False, default=None)
+    seconds_left: float = field(init=False, default=math.inf)
     """While an old version of a file is overwritten: how long that will take."""
-    progress: bool = attrs.field(init=False, default=False)
+    progress: bool = field(init=False, default=False)
     """Something was mended, perhaps not everything. Another pass may then mend more."""
-    _against_changes: tuple[Lock, AsyncExitStack] = attrs.field(init=False)
+    _against_changes: tuple[Lock, AsyncExitStack] = field(init=False)
     """The lock that keeps clients off, and what gives it back."""
-    _locked_on: frozenset[int] | None = attrs.field(init=False, default=None)
+    _locked_on: frozenset[int] | None = field(init=False, default=None)
     """The children on which the object is locked; None: it is not locked."""
 
     @property

@@ -9,11 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-import attrs
-
 from volgraph.graph import Gfid, Iatt, Loc, Translator
 from volgraph.graph.keys import MOVED_BY_FSCK, MOVED_BY_HAND_KEY
-from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.lazy_attrs import define, field, frozen
 from volgraph.graph.missed import LACKED, UNKNOWN, Stood
 
 from ..changelog import Kind, Record
@@ -57,20 +55,20 @@ class Judge:
     outcome_unknown: bool
     """The outcome of a change is unknown, so even the `sources` may differ."""
     missed: OnRecord
-    by_hand: set[tuple[bytes, int]] = attrs.field(init=False, factory=set)
+    by_hand: set[tuple[bytes, int]] = field(init=False, factory=set)
     """Names and copies where the object had no gfid before this heal: a person has put it there, not the volume."""
-    elsewhere: set[tuple[bytes, int]] = attrs.field(init=False, factory=set)
+    elsewhere: set[tuple[bytes, int]] = field(init=False, factory=set)
     """Names and copies where a directory stands that belongs at another place. It is never removed."""
-    named: frozenset[int] = attrs.field(init=False)
+    named: frozenset[int] = field(init=False)
     """The copies of which the record names each change that they missed here. Of others only a count is known:
 
     - Older versions, and clients of GlusterFS, write no more.
     - A copy that is being filled may be an old state of itself. The record names only what it missed since it was put
       in.
     - A `silent` copy may have lost any change. So may one that is blamed, and has lost its power like all others."""
-    silent: frozenset[int] = attrs.field(init=False)
+    silent: frozenset[int] = field(init=False)
     """The copies that lost their power, and say nothing about the names here (see `Suspects.silent`)."""
-    _stood: dict[tuple[int, Gfid], Stood] = attrs.field(init=False)
+    _stood: dict[tuple[int, Gfid], Stood] = field(init=False)
     """By copy and object: what is on record of it, at any name."""
 
     def __attrs_post_init__(self) -> None:

@@ -10,9 +10,9 @@ from __future__ import annotations
 import errno
 import os
 import stat
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from datetime import UTC, datetime
 
 import anyio.lowlevel
 
@@ -133,7 +133,7 @@ async def _copy(node: Translator, call: Call, old: Gfid, new: Gfid, size: int) -
 async def _free_name(healing: Healing, child: int, at: Loc) -> bytes:
     """`name.conflict-b-2025-12-31.jpg`, or the same with -2, -3 and so on, if a copy that is up has that name. From now
     on `status` looks for it."""
-    day = datetime.fromtimestamp(healing.afr.seams.clock.time_ns() // 10**9, UTC).date().isoformat()
+    day = time.strftime("%Y-%m-%d", time.gmtime(healing.afr.seams.clock.time_ns() // 10**9))
     copy = healing.name(child).replace("/", "-")[:64]
     for number in range(1, 1000):
         name = version_of(at.name, f".conflict-{copy}-{day}{'' if number == 1 else f'-{number}'}")

@@ -23,11 +23,9 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any
 
-import attrs
-
 from volgraph.graph import Answers, Gfid, Loc, Translator
 from volgraph.graph.keys import CONTENT_KEY
-from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.lazy_attrs import define, field, frozen
 from volgraph.graph.stamps import Stamp, stamped
 from volgraph.graph.whole_files import WholeFile
 
@@ -58,12 +56,12 @@ def can_make_whole(afr: ReplicaSet, run: Run) -> bool:
 class MissingFiles(Batch):
     """The missing files of one directory. Its names must be locked."""
 
-    healed: list[Healing] = attrs.field(init=False, factory=list)
+    healed: list[Healing] = field(init=False, factory=list)
     """The files that are equal on all copies now."""
-    begun: set[Gfid] = attrs.field(init=False, factory=set)
+    begun: set[Gfid] = field(init=False, factory=set)
     """The files that were made on any child, healed or not."""
-    _missing: dict[Gfid, MissingFile] = attrs.field(init=False, factory=dict)
-    _refused: bool = attrs.field(init=False, default=False)
+    _missing: dict[Gfid, MissingFile] = field(init=False, factory=dict)
+    _refused: bool = field(init=False, default=False)
     """A brick can make no file whole in this directory."""
 
     async def make(self, files: Iterable[MissingFile]) -> set[tuple[bytes, int]]:

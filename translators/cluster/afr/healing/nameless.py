@@ -19,7 +19,7 @@ import attrs
 
 from volgraph.graph import Entry, Gfid, Iatt, Loc, ObjectsChanged
 from volgraph.graph.errors import DAMAGED
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import Stood
 from volgraph.graph.replies import FILE
 
@@ -40,8 +40,8 @@ class Adoption:
     healing: Healing
     judge: Judge
     found: Callable[[Gfid], None]
-    changed: bool = attrs.field(init=False, default=False)
-    damaged: dict[bytes, set[int]] = attrs.field(init=False, factory=dict)
+    changed: bool = field(init=False, default=False)
+    damaged: dict[bytes, set[int]] = field(init=False, factory=dict)
     """By name, the children on which something damaged stands there."""
 
     async def at(self, name: bytes) -> dict[int, Iatt]:

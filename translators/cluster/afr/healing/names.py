@@ -9,11 +9,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 
-import attrs
-
 from volgraph.graph import NULL_GFID, Gfid, Iatt, Loc, ObjectsChanged
 from volgraph.graph.errors import DAMAGED
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import LACKED, Missed, copy_tag
 from volgraph.translators.cluster.file_names import is_kept_version
 
@@ -113,32 +111,32 @@ class Names:
     healing: Healing
     found: Callable[[Gfid], None]
     judge: Judge
-    holders: dict[bytes, dict[int, Iatt]] = attrs.field(init=False, factory=dict)
+    holders: dict[bytes, dict[int, Iatt]] = field(init=False, factory=dict)
     """By name, what each child has there."""
-    decisions: dict[bytes, Decision] = attrs.field(init=False, factory=dict)
-    places: Places = attrs.field(init=False)
-    problems: list[str] = attrs.field(init=False, factory=list)
+    decisions: dict[bytes, Decision] = field(init=False, factory=dict)
+    places: Places = field(init=False)
+    problems: list[str] = field(init=False, factory=list)
     """Why names could not be healed, for people."""
-    met_errors: bool = attrs.field(init=False, default=False)
+    met_errors: bool = field(init=False, default=False)
     """Not all `problems` are about other directories that have to be healed first."""
-    split: list[Conflict] = attrs.field(init=False, factory=list)
+    split: list[Conflict] = field(init=False, factory=list)
     """The names that a person has to decide."""
-    undecided: dict[bytes, dict[int, Iatt]] = attrs.field(init=False, factory=dict)
+    undecided: dict[bytes, dict[int, Iatt]] = field(init=False, factory=dict)
     """What the copies have there."""
-    damaged: dict[bytes, set[int]] = attrs.field(init=False, factory=dict)
+    damaged: dict[bytes, set[int]] = field(init=False, factory=dict)
     """By name, the children on which something damaged stands there, or should."""
-    beside_damaged: dict[bytes, dict[int, Iatt]] = attrs.field(init=False, factory=dict)
+    beside_damaged: dict[bytes, dict[int, Iatt]] = field(init=False, factory=dict)
     """What the other children have at these names."""
-    left: set[tuple[bytes, int]] = attrs.field(init=False, factory=set)
+    left: set[tuple[bytes, int]] = field(init=False, factory=set)
     """Those names, with the child, that are not damaged themselves (see `_leave`)."""
-    frees_names: bool = attrs.field(init=False, default=False)
+    frees_names: bool = field(init=False, default=False)
     """What belongs elsewhere is hidden at once, as a caller is about to use the name."""
-    changed: bool = attrs.field(init=False, default=False)
-    _cleared: dict[tuple[bytes, Gfid], frozenset[int]] = attrs.field(init=False, factory=dict)
+    changed: bool = field(init=False, default=False)
+    _cleared: dict[tuple[bytes, Gfid], frozenset[int]] = field(init=False, factory=dict)
     """By name and object that has to leave it: the copies that had it there at first."""
-    _beside: dict[tuple[bytes, Gfid], bytes] = attrs.field(init=False, factory=dict)
+    _beside: dict[tuple[bytes, Gfid], bytes] = field(init=False, factory=dict)
     """By name and object that is kept beside: its new name."""
-    _steps: int = attrs.field(init=False, default=0)
+    _steps: int = field(init=False, default=0)
 
     def __attrs_post_init__(self) -> None:
         self.places = Places(self.healing, self.judge.sources)

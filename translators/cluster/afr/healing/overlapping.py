@@ -11,10 +11,9 @@ from contextlib import asynccontextmanager
 
 import anyio
 import anyio.abc
-import attrs
 
 from volgraph.graph import Gfid
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 AT_ONCE = 16
 
@@ -27,7 +26,7 @@ class Overlapping:
     """The heals of several objects, run in a task group."""
 
     _group: anyio.abc.TaskGroup
-    _under_way: dict[Gfid, anyio.Event] = attrs.field(factory=dict)
+    _under_way: dict[Gfid, anyio.Event] = field(factory=dict)
     """By object: set at the end of its heal."""
 
     @classmethod

@@ -5,9 +5,8 @@ from __future__ import annotations
 import math
 
 import anyio.lowlevel
-import attrs
 
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from ..replica_set import ReplicaSet
 
@@ -30,13 +29,13 @@ class Pace:
 
     rate: float = math.inf
     """Bytes a second."""
-    bytes: int = attrs.field(init=False, default=0)
+    bytes: int = field(init=False, default=0)
     """All that was copied and compared so far."""
-    _ahead: float = attrs.field(init=False, default=0.0)
+    _ahead: float = field(init=False, default=0.0)
     """How many seconds what was done should have taken."""
-    _since: float | None = attrs.field(init=False, default=None)
+    _since: float | None = field(init=False, default=None)
     """The end of the last `rest`."""
-    _paused: float | None = attrs.field(init=False, default=None)
+    _paused: float | None = field(init=False, default=None)
     """The end of the last `rest`, or of a later pause for callers."""
 
     def went_through(self, size: int = OBJECT_BYTES) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 import attrs
 
 from volgraph.graph import Gfid, Iatt, Loc
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import LACKED, Missed, copy_tag, ours
 from volgraph.graph.stamps import Stamp, stamped
 from volgraph.translators.cluster.file_names import cut
@@ -39,7 +39,7 @@ class Places:
 
     healing: Healing
     sources: frozenset[int]
-    _lacking: set[tuple[int, Gfid]] = attrs.field(init=False, factory=set)
+    _lacking: set[tuple[int, Gfid]] = field(init=False, factory=set)
     """The files that `renamed_by_hand` has not found on a child, until they are put there."""
 
     def at(self, name: bytes) -> Loc:

@@ -9,10 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 
-import attrs
-
 from volgraph.graph import ROOT_LOC, Call, Gfid, Translator
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from ..replica_set import ReplicaSet
 
@@ -26,7 +24,7 @@ class Progress:
 
     _afr: ReplicaSet
     _call: Call
-    _noted_at: float = attrs.field(init=False)
+    _noted_at: float = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self._noted_at = self._afr.seams.clock.monotonic()

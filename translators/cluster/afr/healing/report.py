@@ -6,10 +6,8 @@ import os
 import stat
 from collections.abc import Mapping
 
-import attrs
-
 from volgraph.graph import Gfid, Iatt
-from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph.lazy_attrs import define, field, frozen
 
 
 class NamedPath(bytes):
@@ -109,10 +107,10 @@ class HealReport:
     """`pending` waits, mostly for a child that is down; `split_brain` waits for a person's decision; `failed` met an
     error. `unlisted` counts what was healed and is not in `healed`: a healer in the background keeps no long lists."""
 
-    healed: list[HealItem] = attrs.field(factory=list)
-    pending: list[HealItem] = attrs.field(factory=list)
-    split_brain: list[HealItem] = attrs.field(factory=list)
-    failed: list[HealItem] = attrs.field(factory=list)
+    healed: list[HealItem] = field(factory=list)
+    pending: list[HealItem] = field(factory=list)
+    split_brain: list[HealItem] = field(factory=list)
+    failed: list[HealItem] = field(factory=list)
     unlisted: int = 0
 
     def __repr__(self) -> str:

@@ -33,7 +33,7 @@ import attrs
 
 from volgraph.graph import ROOT_LOC, Answers, Call, Fd, Flock, Gfid, Loc, Outcome, Translator, XattropKind
 from volgraph.graph.keys import CONTENT_KEY, GATHERED_SYNC_KEY, MARKS_FIRST_KEY
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import EVERY_COPY, MISSED_KEY, Missed, copy_tag, ours, pack, page_of, unpack
 from volgraph.graph.stamps import stamped
 from volgraph.translators.cluster.synced_root import NEVER_SYNCED
@@ -65,11 +65,11 @@ class SmallFile:
     """All bytes and the attributes."""
     locked_on: Collection[int]
     """The children on which the file is locked."""
-    locked: set[str] = attrs.field(factory=set)
+    locked: set[str] = field(factory=set)
     """The domains in which the lock may be held."""
-    answers: list[Outcome[Any]] = attrs.field(factory=list)
+    answers: list[Outcome[Any]] = field(factory=list)
     """The outcomes of the last step, in the order in which the children were asked."""
-    need: Need = attrs.field(init=False)
+    need: Need = field(init=False)
 
     @property
     def fd(self) -> Fd:
@@ -120,10 +120,10 @@ class Batch:
 
     afr: ReplicaSet
     run: Run
-    files: list[SmallFile] = attrs.field(init=False, factory=list)
+    files: list[SmallFile] = field(init=False, factory=list)
     """The files that are locked."""
-    call: Call = attrs.field(init=False)
-    _began: int = attrs.field(init=False)
+    call: Call = field(init=False)
+    _began: int = field(init=False)
     """The value of `Copies.generation` at the beginning."""
 
     def __attrs_post_init__(self) -> None:

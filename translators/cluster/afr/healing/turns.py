@@ -9,10 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import islice
 
-import attrs
-
 from volgraph.graph import ROOT_GFID, Answers, Call, Gfid, Loc, LookedUp, Translator
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from ..replica_set import ReplicaSet
 from .healing import Run
@@ -30,16 +28,16 @@ class Turns:
     _run: Run
     waiting: dict[Gfid, None]
     """Objects of which it is not known yet whether they are small files."""
-    alone: dict[Gfid, None] = attrs.field(init=False, factory=dict)
+    alone: dict[Gfid, None] = field(init=False, factory=dict)
     """Objects that are healed one by one."""
-    small: dict[Gfid, None] = attrs.field(init=False, factory=dict)
+    small: dict[Gfid, None] = field(init=False, factory=dict)
     """Small files."""
-    _found: dict[Gfid, None] = attrs.field(init=False, factory=dict)
+    _found: dict[Gfid, None] = field(init=False, factory=dict)
     """As `waiting`, but found during this heal. They have their turn first: mostly they are in a directory that was
     just healed."""
-    overlap: bool = attrs.field(init=False)
+    overlap: bool = field(init=False)
     """Small files are healed many at once, and other heals may overlap."""
-    _call: Call = attrs.field(init=False)
+    _call: Call = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self.overlap, self._call = can_heal_many(self._afr, self._run), self._afr.copies.own_call()

@@ -8,10 +8,9 @@ from contextlib import suppress
 from itertools import islice
 
 import anyio.lowlevel
-import attrs
 
 from volgraph.graph import Answers, Gfid, Loc, LookedUp, Translator, children_first
-from volgraph.graph.lazy_attrs import frozen
+from volgraph.graph.lazy_attrs import field, frozen
 from volgraph.graph.missed import LACKED
 
 from ..changelog import Kind
@@ -41,10 +40,10 @@ class Waiting:
     pending: int = 0
     conflicts: int = 0
     unfinished: int = 0
-    missed: Mapping[str, int] = attrs.field(factory=dict)
-    lacks: Mapping[str, int] = attrs.field(factory=dict)
-    removes: Mapping[str, int] = attrs.field(factory=dict)
-    damaged: Mapping[str, Sequence[str]] = attrs.field(factory=dict)
+    missed: Mapping[str, int] = field(factory=dict)
+    lacks: Mapping[str, int] = field(factory=dict)
+    removes: Mapping[str, int] = field(factory=dict)
+    damaged: Mapping[str, Sequence[str]] = field(factory=dict)
 
 
 def is_local(afr: ReplicaSet) -> bool:

@@ -9,11 +9,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 import anyio.lowlevel
-import attrs
 
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator, fail
 from volgraph.graph.keys import PATH_KEY
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 from ..reads.inspecting import ABSENT
 from ..reads.listing import list_directory
@@ -28,9 +27,9 @@ class Walk:
     """A walk through the tree of a child, the upper directories first. It goes only as far as is needed."""
 
     child: Translator
-    places: dict[Gfid, Loc] = attrs.field(init=False, factory=dict)
-    _directories: deque[Gfid] = attrs.field(init=False, factory=lambda: deque([ROOT_GFID]))
-    _turn: anyio.Lock = attrs.field(init=False, factory=lambda: anyio.Lock(fast_acquire=True))
+    places: dict[Gfid, Loc] = field(init=False, factory=dict)
+    _directories: deque[Gfid] = field(init=False, factory=lambda: deque([ROOT_GFID]))
+    _turn: anyio.Lock = field(init=False, factory=lambda: anyio.Lock(fast_acquire=True))
     """Heals that overlap share the walk."""
 
     async def to(self, call: Call, gfid: Gfid, names_max: float = math.inf) -> Loc | None:
@@ -61,7 +60,7 @@ class Whereabouts:
     """The tree of a child is walked once for a whole heal. It is walked again if an object is not at the name that was
     found."""
 
-    _walks: dict[Translator, Walk] = attrs.field(factory=dict)
+    _walks: dict[Translator, Walk] = field(factory=dict)
 
     async def find(self, child: Translator, call: Call, gfid: Gfid) -> Loc:
         """A place where the object stands. ENOENT: the child has no name for it."""

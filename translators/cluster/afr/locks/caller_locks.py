@@ -8,8 +8,6 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
-import attrs
-
 from volgraph.graph import (
     Acknowledged,
     Answers,
@@ -21,7 +19,7 @@ from volgraph.graph import (
     ReplyFuture,
     fail,
 )
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.translators.storage.lock_table import WITHDRAW_KEY
 
 from ..copies import Copies
@@ -55,15 +53,15 @@ class Waiter:
     gave_up: bool = False
     waits_on: int | None = None
     """The child on which it waits now."""
-    kept: Granted = attrs.field(factory=lambda: Granted(None, [], {}))
+    kept: Granted = field(factory=lambda: Granted(None, [], {}))
     """What the other children had granted when this wait began."""
     after_wait: Callable[[], Awaitable[object]] | None = None
     """Awaited after each wait, before another child is asked."""
-    since: dict[int, int] = attrs.field(factory=dict)
+    since: dict[int, int] = field(factory=dict)
     """As in `Granted`."""
     giving_back: ReplyFuture[Any] | None = None
     """After a cancellation: settled when everything is given back."""
-    holds: list[int] = attrs.field(factory=list)
+    holds: list[int] = field(factory=list)
     """Once the whole lock is granted: the children that have granted it, and fenced ones that may still do so."""
 
 
@@ -117,7 +115,7 @@ class Asking:
     lock: Lock
     domain: str
     waiter: Waiter
-    outcomes: dict[int, Outcome[Any]] = attrs.field(factory=dict)
+    outcomes: dict[int, Outcome[Any]] = field(factory=dict)
 
     @property
     def granted(self) -> Granted:

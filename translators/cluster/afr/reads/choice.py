@@ -6,10 +6,8 @@ from collections.abc import Collection, Sequence
 from enum import IntEnum
 from typing import TYPE_CHECKING
 
-import attrs
-
 from volgraph.graph import NULL_GFID, Gfid, Translator, children_first
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 
 if TYPE_CHECKING:
     from ..settings import AfrSettings
@@ -42,10 +40,10 @@ class ReadChoice:
     children: int
     shared: frozenset[int] = frozenset()
     """The children that are `used_by_others`."""
-    under_way: list[int] = attrs.field(init=False)
+    under_way: list[int] = field(init=False)
     """For each child, how many reads it has not answered yet."""
-    _hashed: bool = attrs.field(init=False)
-    _salt: int = attrs.field(init=False, default=0)
+    _hashed: bool = field(init=False)
+    _salt: int = field(init=False, default=0)
 
     def __attrs_post_init__(self) -> None:
         self.under_way = [0] * self.children

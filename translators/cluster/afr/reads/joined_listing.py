@@ -15,7 +15,7 @@ from contextlib import suppress
 import attrs
 
 from volgraph.graph import Call, Entries, Entry, Fd, Gfid, Loc, ReplyFuture, Translator
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.replies import DIRECTORY
 
 from ..changelog import Kind
@@ -54,15 +54,15 @@ class JoinedListing:
     """The last part had objects of which it was not known which copies are good. The next one may have more."""
     has_marks: bool = False
     """A copy was blamed for something when it was last asked."""
-    _seen: set[bytes] | None = attrs.field(factory=set)
+    _seen: set[bytes] | None = field(factory=set)
     """The names that the first copy has listed. None if the pass began before this object was made."""
     _last_offset: int = 0
     """The offset of the last name that the first copy has listed."""
     _others: list[Entry] | None = None
     """The names that only other copies have. None until the first copy has listed all its names."""
-    _asked: dict[int, ReplyFuture[list[Entry]]] = attrs.field(factory=dict)
+    _asked: dict[int, ReplyFuture[list[Entry]]] = field(factory=dict)
     """What other copies were asked for while the first one still lists its names."""
-    _so_far: dict[int, list[Entry]] = attrs.field(factory=dict)
+    _so_far: dict[int, list[Entry]] = field(factory=dict)
     """What they have listed. A distributed volume of which a brick is away lists the other bricks, and then fails."""
 
     async def page(

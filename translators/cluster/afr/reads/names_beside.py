@@ -9,10 +9,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
-import attrs
-
 from volgraph.graph import Gfid, Iatt
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.seams import Clock
 
 from ..copies import Copies
@@ -35,7 +33,7 @@ class Listed:
 class NamesBeside:
     _copies: Copies
     _clock: Clock
-    _listed: dict[tuple[int, Gfid], Listed] = attrs.field(init=False, factory=dict)
+    _listed: dict[tuple[int, Gfid], Listed] = field(init=False, factory=dict)
 
     async def of(self, gfid: Gfid, child: int, directory: Iatt) -> Sequence[bytes]:
         """`directory`: what the child has just told of it."""
