@@ -36,6 +36,46 @@ class blocking(Generic[A, P, R]):
         return call
 
 
+class _Leaving(Exception):
+    """Carries a `SystemExit` or `KeyboardInterrupt` of a callback. Raised on the event loop, these would end it."""
+
+
+class calling_back(blocking[A, P, R]):
+    """The same for a method that takes callbacks. One that calls `sys.exit` ends this call, and not the volume."""
+
+    def __get__(self, owner: Blocking, kind: type | None = None) -> Callable[P, R]:
+        waiting: Callable[..., R] = super().__get__(owner, kind)
+
+        @functools.wraps(self._method)
+        def call(*args: P.args, **kwargs: P.kwargs) -> R:
+            leaving: list[BaseException] = []
+            guard = functools.partial(_guarded, leaving)
+            try:
+                answer = waiting(*map(guard, args), **{name: guard(value) for name, value in kwargs.items()})
+            except Exception:
+                if not leaving:
+                    raise
+            if leaving:
+                raise leaving[0]
+            return answer
+
+        return call
+
+
+def _guarded(leaving: list[BaseException], argument: object) -> object:
+    if not callable(argument):
+        return argument
+
+    def callback(*args: object) -> object:
+        try:
+            return argument(*args)
+        except (SystemExit, KeyboardInterrupt) as error:
+            leaving.append(error)
+            raise _Leaving from None
+
+    return callback
+
+
 class Steps(Iterator[R]):
     """An iterator that `with` closes, as that of `os.scandir`."""
 

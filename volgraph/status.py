@@ -66,13 +66,13 @@ class NodeStatus:
     type: str
     state: str
     reason: str = ""
-    way_back: str = ""
     health: tuple[str, ...] = ()
     pending: int | None = None
     latency: float | None = None
     size: int | None = None
     free: int | None = None
     children: tuple[NodeStatus, ...] = ()
+    way_back: str = ""
     is_mirror: bool = False
     conflicts: int = 0
     unfinished: int = 0

@@ -19,7 +19,7 @@ from volgraph.graph import Graph, State
 from volgraph.graph.futures import running_loop
 
 from .attaching import owner_of
-from .blocking import Blocking, blocking, entering, iterating
+from .blocking import Blocking, blocking, calling_back, entering, iterating
 from .errors import OfOneProcess, StrPath
 from .file_sync import BufferedFile, FileSync, Layers, layers_above
 from .files import File
@@ -219,10 +219,10 @@ class VolumeSync(OfOneProcess, Blocking):
     listxattr = blocking(Volume.listxattr)
     removexattr = blocking(Volume.removexattr)
     statvfs = blocking(Volume.statvfs)
-    copy_in = blocking(Volume.copy_in)
-    copy_out = blocking(Volume.copy_out)
+    copy_in = calling_back(Volume.copy_in)
+    copy_out = calling_back(Volume.copy_out)
     mounted = entering(Volume.mounted)
-    heal = blocking(Volume.heal)
+    heal = calling_back(Volume.heal)
     pending = blocking(Volume.pending)
     probe = blocking(Volume.probe)
     health = blocking(Volume.health)

@@ -11,7 +11,7 @@ import pytest
 import volgraph
 from volgraph import HealItem, HealReport, Volume
 from volgraph.health import health_of
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Afr, Memory, Posix
 
 pytestmark = pytest.mark.anyio
 
@@ -265,3 +265,20 @@ async def test_status_counts_each_name_in_conflict_of_one_directory(tmp_path: Pa
     async with mirrored(tmp_path) as vol:
         assert len(told(await vol.heal(verify=True))) == 3
         assert (await health_of(vol.graph)).sentence == "3 conflicts"
+
+
+@pytest.mark.parametrize("error", [ValueError("mine"), BrokenPipeError(32, "mine")], ids=repr)
+async def test_an_error_of_the_progress_function_ends_the_heal_and_is_the_callers(error: Exception) -> None:
+    def progress(report: object) -> None:
+        raise error
+
+    a, b = Memory("a"), Memory("b")
+    async with volgraph.open(Afr("mirror", (a, b), self_heal_daemon=False)) as vol:
+        b.crash()
+        await vol.write_bytes("/missed", b"by b")
+        b.restart()
+        with pytest.raises(type(error)) as raised:
+            await vol.heal(progress=progress)
+
+        assert raised.value is error
+        assert (await vol.heal()).clean

@@ -17,6 +17,7 @@ import volgraph
 from volgraph import Translator, Volume
 from volgraph.command import main
 from volgraph.fsspec import VolumeFileSystem
+from volgraph.graph import ChildDown
 from volgraph.translators import Afr, DelayGen, Memory
 
 pytestmark = pytest.mark.anyio
@@ -279,3 +280,54 @@ def test_cp_that_is_interrupted_leaves_the_file_that_stood_there(tmp_path: Path)
     assert process.returncode == 130
     assert error == "volgraph: slow.vol:/old: Is left incomplete: the copy was interrupted\n"
     assert 0 < (tmp_path / "brick/old").stat().st_size < 64 * MEBI
+
+
+@pytest.mark.parametrize("fop", ["create", "open"])
+async def test_a_file_that_was_made_or_emptied_as_the_volume_went_down_is_named(
+    anyio_backend: str, tmp_path: Path, fop: str
+) -> None:
+    brick = Memory("m")
+    (tmp_path / "long").write_bytes(b"x" * MEBI)
+
+    class Lost(Translator):
+        """The brick does it, and its answer is lost."""
+
+        async def answer(self, *args: object) -> None:
+            await getattr(brick, fop)(*args)
+            self.rise(ChildDown(self, "gone"))
+            raise OSError(errno.ENOTCONN, "gone")
+
+    setattr(Lost, fop, Lost.answer)
+    async with volgraph.open(Lost("lost", (brick,))) as volume:
+        if fop == "open":
+            await volume.write_bytes("/file", b"old")
+        error = await breaks_off(lambda: volume.copy_in(tmp_path / "long", "/file"))
+        later = await breaks_off(lambda: volume.copy_in(tmp_path / "long", "/file" if fop == "open" else "/other"))
+
+    assert "/file may be left empty" in error.__notes__
+    assert "may be left empty" not in str(getattr(later, "__notes__", ""))
+
+
+@pytest.mark.parametrize("leaving", [SystemExit(3), KeyboardInterrupt()], ids=repr)
+@pytest.mark.parametrize("callback", ["progress", "choose", "heal"])
+def test_a_callback_that_leaves_the_program_ends_its_call_and_not_the_volume(
+    tmp_path: Path, leaving: BaseException, callback: str
+) -> None:
+    def leave(*told: object) -> bool:
+        raise leaving
+
+    (tmp_path / "file").write_bytes(b"text")
+    a, b = Memory("a"), Memory("b")
+    with volgraph.open_sync(Afr("mirror", (a, b), self_heal_daemon=False)) as volume:
+        volume._portal.call(b.crash)
+        volume.write_bytes("/missed", b"by b")
+        volume._portal.call(b.restart)
+        with pytest.raises(type(leaving)) as raised:
+            if callback == "heal":
+                volume.heal(progress=leave)
+            else:
+                volume.copy_in(tmp_path, "/tree", **{callback: leave})
+        volume.write_bytes("/after", b"works")
+
+        assert raised.value is leaving
+        assert volume.read_bytes("/after") == b"works"

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, suppress
 
 import anyio
 
-from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes
+from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes, State
 from volgraph.graph.at_once import bytes_at_once
 from volgraph.graph.keys import HOLDER_KEY
 from volgraph.graph.lazy_attrs import define
@@ -131,9 +131,15 @@ class VolumeTree:
     ) -> AsyncIterator[VolumeWriter]:
         """A create that has reached a copy cannot be called back. So it runs to its end, even if the caller is
         cancelled: else an empty file would stay, and look whole."""
+        top = self.volume.graph.top
+        was_up = top.state is State.UP
         opening = self.volume.graph.tasks.start(self._made_or_emptied(path, follow, needs, only_new))
         try:
             file, made = await opening
+        except OSError as error:
+            if error.errno == errno.ENOTCONN and was_up and top.state is not State.UP:  # only the answer may be lost
+                error.add_note(f"{self.named(path)} may be left empty")
+            raise
         except BaseException as error:
             if not isinstance(error, Exception):  # a cancellation
                 with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True), suppress(OSError):

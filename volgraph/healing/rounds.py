@@ -9,6 +9,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, TypeAlias
 
+import anyio
+
 from volgraph.graph import ROOT_GFID, Call, Gfid, Graph, Loc, State, Translator, fan_out
 from volgraph.graph.lazy_attrs import define, field
 
@@ -43,7 +45,34 @@ async def heal(
     rate: float = math.inf,
 ) -> HealReport:
     """Heal everything at or below a path. `decided` has the rule of a person for each afr, by the name of the afr.
-    `rate`: so many bytes a second are copied and compared at most. ENOTCONN: the volume is down."""
+    `rate`: so many bytes a second are copied and compared at most. An error of `progress` ends the heal. ENOTCONN: the
+    volume is down."""
+    failures = list[Exception]()
+
+    def tell(step: HealReport) -> None:
+        """Raised inside the healer, an error of `progress` would be taken for one of the file, or for a bug of ours."""
+        try:
+            if progress is not None and not failures:
+                progress(step)
+        except Exception as error:
+            failures.append(error)
+            scope.cancel()
+
+    with anyio.CancelScope() as scope:
+        report = await _heal(volume, path, verify, decided, progress and tell, rate)
+    if failures:
+        raise failures.pop()
+    return report
+
+
+async def _heal(
+    volume: VolumeAttributes,
+    path: StrPath,
+    verify: bool,
+    decided: Mapping[str, Policy],
+    progress: Progress | None,
+    rate: float,
+) -> HealReport:
     await volume._caller.look_for_disks()
     rounds = Rounds(volume.graph, await _goals(volume, path), decided, progress, rate)
     if decided and not verify:

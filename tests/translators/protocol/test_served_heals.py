@@ -189,3 +189,52 @@ def test_a_new_copy_is_accepted_beside_programs_that_know_it(backend: str) -> No
                 assert bricks[2].image() == bricks[0].image()
 
     run(main, 1, backend)
+
+
+def with_successor(network: SimNetwork) -> AbstractAsyncContextManager[Volume]:
+    """The mirror of a and b, where b is on the server c now."""
+    places = {"a": "a", "b": "c"}
+    copies = [
+        Client(name, remote_host=f"host-{at}", remote_port=PORT, remote_subvolume=at) for name, at in places.items()
+    ]
+    return volgraph.open(Afr("mirror", copies, self_heal_daemon=False), seams=simulated(1, "other", network))
+
+
+def reach(network: SimNetwork, names: str) -> None:
+    """The first client reaches these servers, and no others."""
+    network.mend()
+    for name in set("ab") - set(names):
+        network.partition("client", f"host-{name}")
+        network.cut("client", f"host-{name}")
+
+
+@pytest.mark.parametrize("hears", ["a", ""], ids=["it hears of the new one", "it reaches none meanwhile"])
+def test_a_program_with_the_old_spec_keeps_a_replaced_server_out_that_comes_back_first(
+    backend: str, hears: str
+) -> None:
+    async def main() -> None:
+        network, bricks = SimNetwork(1), [Memory("a"), Memory("b"), Memory("c")]
+        async with serving(network, bricks), client(network, "ab") as vol:
+            await vol.write_bytes("/f", b"old")
+            await anyio.sleep(5)
+            reach(network, hears)
+            await anyio.sleep(60)
+            async with with_successor(network) as other:
+                assert (await other.heal(accept="b")).clean
+                await other.write_bytes("/f", b"new")
+            await anyio.sleep(15)
+
+            reach(network, "b")
+            await anyio.sleep(60)
+            if hears:
+                with pytest.raises(OSError, match="b is kept out: another disk has taken its place"):
+                    await vol.read_bytes("/f")
+            reach(network, "ab")
+            await anyio.sleep(60)
+
+            assert await vol.read_bytes("/f") == b"new"
+            await vol.write_bytes("/later", b"seen by all")
+            async with with_successor(network) as other:
+                assert await other.read_bytes("/later") == b"seen by all"
+
+    run(main, 1, backend)

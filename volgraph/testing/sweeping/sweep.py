@@ -102,8 +102,8 @@ class SweepReport:
     """By id of an invariant, how many schedules broke it."""
     violations: list[Violation] = attrs.field(factory=list)
     seconds: float = 0.0
-    search: str = "sweep"
     _tried: set[tuple[Fate, ...]] = attrs.field(factory=set, repr=False)
+    search: str = "sweep"
 
     def add(self, trial: Trial, wrongs: Sequence[tuple[str, str]], fates: Sequence[Fate]) -> None:
         if self.drawn:

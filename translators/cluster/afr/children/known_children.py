@@ -75,6 +75,8 @@ HEARING_SECONDS = 2.0
 """How long a child that is silent at the start keeps the others from taking part."""
 RETRY_SECONDS = 3.0
 """How often children are asked again that are up and do not take part."""
+SUCCESSOR_SECONDS = 10.0
+"""How often the children are asked whether one that is away was replaced."""
 QUIET_SECONDS = 10.0
 """How long `quiet` waits for a child that does not answer."""
 VOLUME_ID_KEY = "trusted.glusterfs.volume-id"
@@ -123,6 +125,8 @@ class KnownChildren:
         """The ids that this client proposes at first use."""
         self._ids_used: set[bytes] = set()
         """Those on the lists of the children that have taken part."""
+        self._witnesses: dict[bytes, tuple[bytes, ...]] = {}
+        """The `predecessors` of each child that has taken part, by its id. One of them may come while it is away."""
         self._volume_ids: dict[int, bytes] = {}
         """By child that is a GlusterFS volume, the id that glusterd has given it."""
         self._places = Places()
@@ -134,7 +138,7 @@ class KnownChildren:
         """A child cannot store its identity, so no child is checked."""
         self.began_new = False
         """No child had an id, so this client has begun a new mirror."""
-        self._watching = False
+        self._watching = self._listening = False
         self._bugs_told: dict[int, str] = {}
         """By child, its last bug in the log. A child that is kept out is asked again and again."""
 
@@ -220,6 +224,20 @@ class KnownChildren:
         self._decide(better=False)
         for other in sorted(self.identities.keys() - self._asked.keys()):
             self.ask(other)  # another client may have begun to fill it: then it may not go on alone
+        if self.checking and not self._listening and any(node.remote for node in children_first(self._afr)):
+            self._listening = True
+            self._afr.tasks.start_daemon(self._listen_for_successors())
+
+    async def _listen_for_successors(self) -> None:
+        """While a child is away, a person may replace it through another client. Ask the others from time to time: they
+        may be away themselves when the old one comes back."""
+        while True:
+            await self._afr.seams.clock.sleep(SUCCESSOR_SECONDS)
+            if all(child.state is State.UP for child in self._afr.children):
+                break
+            for child in sorted(self.identities.keys() - self._asked.keys()):
+                self.ask(child)
+        self._listening = False
 
     def changed(self, child: int) -> None:
         """Something below a child came or went. The child may have become suspect, or be trusted again."""
@@ -359,7 +377,9 @@ class KnownChildren:
         news = self._confirm(child) or news
         if self.checking:
             news = self.filling.learn(child, xdata) or news
-            self.predecessors[child] = read_predecessors(xdata.get(self._afr.copies.keys.replaced))
+            predecessors = read_predecessors(xdata.get(self._afr.copies.keys.replaced))
+            news = predecessors != self.predecessors.get(child, ()) or news
+            self.predecessors[child] = predecessors
             news = self._learn_identity(child, self._identity(child, xdata)) or news
             news = (child in self._milestones.gone_back) != (child in self._admission.gone_back) or news
         if news or (self.settled and self._owes_identity):
@@ -423,11 +443,14 @@ class KnownChildren:
                 self._new_ids = tuple(self._volume_ids.get(child, own) for child, own in enumerate(self._new_ids))
             # Not again while this client runs: if all disks are unmounted, the empty mount points are no new mirror.
             new_ids = () if self._milestones.know_a_copy else self._new_ids
-            serving = afr.copies.up if afr.state is State.UP else ()
+            serving: Collection[int] = afr.copies.up if afr.state is State.UP else ()
             unfilled = {child: mark.why for child, mark in self.filling.marks.items()}
             gone_back = self._milestones.gone_back
             identities = self._confirmed
-            older = replaced(identities, self._milestones.notes) | replaced_before(identities, self.predecessors)
+            retired = replaced_before(identities, self.predecessors, self._witnesses)
+            # Also if it takes part already: no other program would see what this one writes there.
+            serving = [child for child in serving if child not in retired]
+            older = replaced(identities, self._milestones.notes) | retired
             for child in identities:  # it may share no id any more with those that are here
                 if self._milestones.is_given_up(child, identities) and not was_forgotten(child, identities):
                     older.setdefault(child, REPLACED)
@@ -435,8 +458,10 @@ class KnownChildren:
                 older |= dict.fromkeys(self._of_another_mirror(identities), ANOTHER_MIRROR)
             together = self.filling.behind_each_other
             self._admission = admit(names, identities, serving, new_ids, gone_back, unfilled, older, together)
-            for identity in filter(None, map(identities.get, self._admission.admitted)):
-                self._ids_used.update(identity.everyone)
+            for child in self._admission.admitted:
+                if (identity := identities.get(child)) is not None:
+                    self._ids_used.update(identity.everyone)
+                    self._witnesses[identity.own] = self.predecessors.get(child, ())
         admission = self._admission
         if admission.write is None or afr.copies.up - admission.admitted:
             self._take_part(admission.admitted, better)

@@ -33,13 +33,17 @@ def packed(known: Iterable[tuple[bytes, ...]], replaced: bytes, here: Collection
     return b"".join(tuple(ids)[-KEPT_MAX:]) or NO_ID
 
 
-def replaced_before(identities: Identities, predecessors: Predecessors) -> dict[int, str]:
-    """The children that another copy here remembers as replaced, each with the reason. If two disks say this of each
-    other, the mirror went on with each of them alone, and only a person can decide."""
+def replaced_before(
+    identities: Identities, predecessors: Predecessors, earlier: Mapping[bytes, tuple[bytes, ...]] | None = None
+) -> dict[int, str]:
+    """The children that another copy remembers as replaced, each with the reason. `earlier`: by their ids, what copies
+    have told that may be away now. If two disks say this of each other, the mirror went on with each of them alone, and
+    only a person can decide."""
     own = {child: identity.own for child, identity in identities.items() if identity is not None}
+    told = {**(earlier or {}), **{own[child]: predecessors.get(child, ()) for child in own}}
     return {
         child: REPLACED
         for child in own
-        for witness in own
-        if own[child] in predecessors.get(witness, ()) and own[witness] not in predecessors.get(child, ())
+        for witness, its in told.items()
+        if own[child] in its and witness not in predecessors.get(child, ())
     }

@@ -270,15 +270,17 @@ class Names:
                 yield MissingFile(iatt.gfid, self.places.at(name), without)
 
     def _comes_back(self, name: bytes, child: int) -> bool:
-        """True if the child gets a name that may have been removed on purpose. There are two cases:
+        """True if the child gets a name that may have been removed on purpose. There are three cases:
 
         1. Only an old disk has the name.
-        2. The child has other users, and nothing says that the name is new to it."""
-        afr, by = self.healing.afr, self.decisions[name].by
+        2. Only copies have it that missed changes here, and no record says which: it may have been their removal.
+        3. The child has other users, and nothing says that the name is new to it."""
+        afr, judge, by = self.healing.afr, self.judge, self.decisions[name].by
         if by <= afr.copies.unfilled:
             return True
-        is_new = self.judge.outdated(name, child) or all((name, each) in self.judge.by_hand for each in by)
-        return child in afr.choice.shared - afr.copies.unfilled and not is_new
+        if judge.outdated(name, child) or all((name, each) in judge.by_hand for each in by):
+            return False
+        return by.isdisjoint(judge.sources | judge.named) or child in afr.choice.shared - afr.copies.unfilled
 
     async def _tell_apart(self, name: bytes, holding: dict[int, Iatt]) -> None:
         """Give the files at a name a gfid of their own if another copy has a directory there of the same gfid. That
