@@ -31,6 +31,8 @@ IN_SPEC = "in the spec"
 """How a `way_back` says where a person corrects something. The commands put the name of the spec in its place."""
 ELSEWHERE = f"if it is elsewhere now, correct its directory {IN_SPEC}"
 """How a `way_back` ends if a disk may have moved: else waiting for it helps, too."""
+FIRST_RELEASE = "served by the first release of volgraph"
+"""In the `health` of a client."""
 MAKE_WRITABLE = "make its disk writable: mount -o remount,rw "
 """How the `way_back` of a disk that can only be read begins. The mount point follows."""
 

@@ -18,6 +18,7 @@ from datetime import UTC, datetime
 from stat import S_ISDIR, S_ISLNK, S_ISREG
 from typing import Any, TypeAlias, TypeVar
 
+from fsspec import AbstractFileSystem
 from fsspec.asyn import AsyncFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.compression import compr
@@ -32,7 +33,7 @@ from .copying.copy import ONTO_ITSELF, refuse_brick, refuse_second_way
 from .directories import stat_result
 from .files import IO_BYTES_MAX, File, octets
 from .fsspec_callers import first_of_list, makes_parents
-from .fsspec_calls import on_its_loop, with_blocking_twins
+from .fsspec_calls import blocking_twin, on_its_loop, with_blocking_twins
 from .fsspec_files import (
     Held,
     Reader,
@@ -47,6 +48,7 @@ from .fsspec_names import FileSystemNames
 from .fsspec_options import OPTIONS, usable
 from .fsspec_order import CopiesInOrder
 from .fsspec_paths import PROTOCOL, SpecOfUrl, divided, is_same, spec_of_chain, url_of, whole
+from .fsspec_pyarrow import of_one_folder_for_pyarrow
 from .fsspec_removed import Removed
 from .fsspec_transactions import WholeTransaction, started_by_hand, transaction_of
 from .fsspec_volumes import SharedVolume
@@ -330,6 +332,8 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         except NotADirectoryError:
             found = [await self._info(path)]
         return found if detail else [each["name"] for each in found]
+
+    find = of_one_folder_for_pyarrow(blocking_twin("_find", AbstractFileSystem.find))
 
     def created(self, path: str) -> datetime:
         """When its attributes last changed: no file system here tells more."""

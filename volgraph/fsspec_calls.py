@@ -55,11 +55,11 @@ def with_blocking_twins(cls: C) -> C:
         public = name.removeprefix("_")
         usual = getattr(AbstractFileSystem, public, None)
         if public != name and usual is not None and getattr(cls, public) is usual:
-            setattr(cls, public, _blocking_twin(name, usual))
+            setattr(cls, public, blocking_twin(name, usual))
     return cls
 
 
-def _blocking_twin(name: str, usual: Callable[..., Any]) -> Callable[..., Any]:
+def blocking_twin(name: str, usual: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(usual)
     def call(self: VolumeFileSystem, *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
         blocks = blocks_here()

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import io
 import os
+import re
 import shutil
 from collections.abc import Awaitable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -17,6 +18,7 @@ from .copying.local_tree import require_room
 from .file_sync import BUFFER_BYTES, Writer, buffered, layers_above
 from .files import IO_BYTES_MAX, File
 from .fsspec_volumes import SharedVolume
+from .paths import SYMLINKS_MAX
 from .volume import Volume
 from .volume_sync import VolumeSync
 
@@ -71,6 +73,10 @@ def _closing_below(kind: type[io.IOBase]) -> type[io.IOBase]:
     return type(kind.__name__, (kind,), {"close": close})
 
 
+HIDDEN = re.compile(r"/\.[^/]+\.[0-9a-f]{12}(?:\.removed)?(?:/|\Z)")
+"""In a path: a name that `hidden_beside` has made."""
+
+
 def hidden_beside(path: str, ending: str = "") -> str:
     folder, name = os.path.split(path)
     # A letter takes up to 4 of 255 bytes. The end stays: a unify may choose the disk by it.
@@ -116,13 +122,25 @@ class Held:
         elif "x" in self.mode:
             self.volume.link(self.temp, self.path)  # EEXIST: another program was faster
         else:
-            self.volume.rename(self.temp, self.path)
+            self.volume.rename(self.temp, self._behind_symlinks())
         self.is_whole = False
         if "w" in self.mode:
             self._is_gone = True
             self.leave()
         else:
             self.discard()
+
+    def _behind_symlinks(self) -> str:
+        """The file that a write outside of a transaction would change. ELOOP."""
+        path = self.path
+        for _ in range(SYMLINKS_MAX):
+            try:
+                path = os.path.join(os.path.dirname(path), self.volume.readlink(path))
+            except OSError as error:
+                if error.errno == errno.ENOTCONN:
+                    raise
+                return path  # no symlink; the rename tells anything else that is wrong
+        raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), self.path)
 
     def discard(self) -> None:
         was_made, self.is_whole = self.is_whole, False

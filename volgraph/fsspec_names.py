@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 from collections.abc import Mapping
 from glob import escape, has_magic
 from pathlib import PurePosixPath
@@ -15,6 +16,7 @@ from fsspec.implementations.local import LocalFileSystem, make_path_posix
 from fsspec.utils import other_paths, stringify_path
 
 from .fsspec_calls import on_its_loop
+from .fsspec_files import HIDDEN
 from .fsspec_paths import copied_to, looks_like_a_pattern, only_stars, outermost, refuse_loss, with_named_directory
 from .lossy_moves import refuse_link_onto_its_file
 from .volume import Volume
@@ -185,8 +187,22 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         """A directory that exists is meant itself here, too: `/trip [1]/*` is not about `/trip 1`."""
         for above, escaped in with_named_directory(pattern):
             if await self._is_there(above):
-                return list(await self._glob(escaped, maxdepth=maxdepth))
-        return list(await self._glob(pattern, maxdepth=maxdepth))
+                pattern = escaped
+                break
+        # A transaction that removes `/table/*` means what it has written there itself, too.
+        glob = super()._glob if self._intrans else self._glob
+        return list(await glob(pattern, maxdepth=maxdepth))
+
+    async def _glob(self, path: str, maxdepth: int | None = None, **kwargs: Any) -> Any:
+        """Without what transactions hold back or have removed, unless the pattern asks for names with a dot. Unlike a
+        shell's, the `*` of fsspec matches these."""
+        found = await super()._glob(path, maxdepth=maxdepth, **kwargs)
+        pattern = self._strip_protocol(path)
+        plain = len(os.path.dirname(re.split(r"[*?\[]", pattern)[0]).rstrip("/"))
+        if not has_magic(pattern) or "/." in pattern[plain:]:
+            return found
+        shown = [name for name in found if not HIDDEN.search(name, plain)]
+        return {name: found[name] for name in shown} if isinstance(found, dict) else shown
 
     async def _is_there(self, path: str) -> bool:
         """Also a symlink that leads nowhere."""

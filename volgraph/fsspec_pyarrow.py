@@ -1,4 +1,4 @@
-"""For whom a thread of pyarrow works.
+"""What pyarrow needs of a filesystem beyond fsspec: to know for whom its threads work, and listings that are whole.
 
 pyarrow writes a dataset in threads of its own, which Python has not started, and which have no context variables. Only
 the object that pyarrow has wrapped around the filesystem leads to the thread that waits for them.
@@ -6,9 +6,14 @@ the object that pyarrow has wrapped around the filesystem leads to the thread th
 
 from __future__ import annotations
 
+import errno
 import sys
+from collections.abc import Callable
+from functools import wraps
 from types import FrameType, ModuleType
+from typing import Any
 
+from .errors import TRIES_MAX
 from .fsspec_owners import stack_of
 
 WRITERS = {("pyarrow.dataset", "write_dataset"), ("pyarrow.fs", "copy_files")}
@@ -35,3 +40,20 @@ def _wraps(module: ModuleType, value: object, handler: object) -> bool:
     if isinstance(value, module.SubTreeFileSystem):
         return _wraps(module, value.base_fs, handler)
     return isinstance(value, module.PyFileSystem) and value.handler is handler
+
+
+def of_one_folder_for_pyarrow(find: Callable[..., Any]) -> Callable[..., Any]:
+    """To fsspec's `find`, a folder that is gone is empty. pyarrow would read a table without rows, or with some of
+    them, if another program moves it meanwhile. So it gets ENOENT, or all that is in one and the same folder."""
+
+    @wraps(find)
+    def found(fs: Any, path: str, *args: Any, **kwargs: Any) -> Any:
+        if sys._getframe(1).f_globals.get("__name__") != "pyarrow.fs":
+            return find(fs, path, *args, **kwargs)
+        for _ in range(TRIES_MAX):
+            before, listing = fs.info(path)["ino"], find(fs, path, *args, **kwargs)
+            if fs.info(path)["ino"] == before:
+                return listing
+        raise OSError(errno.ESTALE, "Is replaced again and again while it is listed: read it later", path)
+
+    return found

@@ -13,7 +13,7 @@ from time import localtime, strftime, time
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, get_args
 
 from volgraph.graph.lazy_attrs import frozen
-from volgraph.graph.translator import ELSEWHERE, IN_SPEC, MAKE_WRITABLE
+from volgraph.graph.translator import ELSEWHERE, FIRST_RELEASE, IN_SPEC, MAKE_WRITABLE
 
 from .attaching import state_of
 from .next_command import FIRST, IF_REFUSED, SERVER, NextCommand, commands_in
@@ -149,6 +149,7 @@ def progress_of(tree: NodeStatus) -> HealProgress | None:
         seconds_left=max(left) if len(left) == len(at_work) else None,
         begun=sum(each.begun for each in at_work),
         bytes=sum(each.bytes for each in at_work),
+        fills=any(each.fills for each in at_work),
     )
 
 
@@ -184,6 +185,8 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
                 *_new_names(nodes, spec),
                 *commands_in(why, names, spec),
                 *_without_dead_servers(nodes, spec),
+                *_saves_read_only(nodes, spec),
+                *(_takes_back(node, spec) for node in nodes if not node.children and _is_ejected(node)),
             ),
         )
     if conflicts := _most_of(tree, lambda node: node.conflicts):
@@ -198,6 +201,8 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
             if full := [child.name for child in node.children if _is_full(child)]:  # no time can be told
                 words = f"{node.name} heals, and {' and '.join(full)} {'has' if len(full) == 1 else 'have'} no room"
                 yield found(words, "", _makes_room(spec), NextCommand(spec.command("heal"), "when there is room"))
+            elif node.progress.fills:
+                yield Finding("healing", f"healing, {_counted(node.progress.done, 'object')} so far")
             else:
                 yield Finding("healing", f"healing {node.progress.percent} %{_time_left(node.progress)}")
         yield from _of_copies(node, spec, found)
@@ -209,10 +214,13 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
             if warning.startswith(NOT_USED_YET):
                 wait = "in some seconds: stop no server before; if it stays, see that all clients reach that copy"
                 yield found(f"{node.name}: {warning}", "", NextCommand(spec.command("status"), wait))
+            elif warning == FIRST_RELEASE:
+                yield Finding("healthy", f"{node.name} is {warning}: update that server before you add or replace one")
             elif warning != missed(node.misses) and not any(why in warning for why in told):
                 verify = NextCommand(spec.command("heal", "--verify"), "compares all files")
                 words = f"{node.name}: {warning}" if node.children else f"{node.name} is {warning}"
                 room = [balance, _makes_room(spec)] if node.name in pooled else [_makes_room(spec)]
+                room *= tree.state == "up"  # else nothing can be removed or moved
                 helps = {"suspect": [verify], FULL: room, READ_ONLY: list(_makes_writable(node))}
                 yield found(words, warning, *helps.get(warning, ()))
         if node.behind is not None:
@@ -252,6 +260,15 @@ def _without_dead_servers(nodes: Sequence[NodeStatus], spec: SpecWords) -> Itera
                 if child.state == "down" and not child.kept_out and SERVER.search(ways_back(child)):
                     lost = f"only if the server of {child.name} is lost for good: then leave it out of {spec.name}"
                     yield NextCommand(spec.command("heal", "--forget", child.name), lost)
+
+
+def _saves_read_only(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
+    """A mirror uses no disk that can only be read. That may be the last one with the files."""
+    for node in nodes:
+        for child in node.children if node.is_mirror and node.state != "up" else ():
+            if MAKE_WRITABLE in child.way_back:
+                saves = f"copies the files of {child.name} to a new FOLDER, also if its disk stays read-only"
+                yield NextCommand(spec.command("cp", "-r", "--copy", child.name, path="/", after="FOLDER"), saves)
 
 
 def _once_back(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
@@ -317,9 +334,7 @@ def _of_copies(node: NodeStatus, spec: SpecWords, found: Callable[..., Finding])
                 takes = "uses the disk that is there now: only if the old one is lost for good"
                 again.append(NextCommand(spec.command("heal", "--accept", child.name), takes))
             if _is_ejected(child):
-                again.append(
-                    NextCommand(f"{spec.command('eject', '--undo')} {quoted(child.name)}", "if its disk stays in")
-                )
+                again.append(_takes_back(child, spec))
             about = "" if child.kept_out else f"{child.reason} {ways_back(child)}"
             yield found(f"{what} is away{since}{why}", about, *again)
             if not child.kept_out:
@@ -445,6 +460,10 @@ def _was_replaced(part: NodeStatus) -> bool:
     from volgraph.translators.storage.posix.health import REPLACED
 
     return REPLACED in part.reason
+
+
+def _takes_back(copy: NodeStatus, spec: SpecWords) -> NextCommand:
+    return NextCommand(f"{spec.command('eject', '--undo')} {quoted(copy.name)}", "if its disk stays in")
 
 
 def _is_ejected(copy: NodeStatus) -> bool:

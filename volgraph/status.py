@@ -27,6 +27,8 @@ class HealProgress:
     """What is done of the long files that are healed now: 0.5 is half a file."""
     bytes: int = 0
     """What was copied and compared so far."""
+    fills: bool = False
+    """A new copy is being filled. Most objects are found on the way then: `total` and `percent` say little."""
 
     @property
     def percent(self) -> int:
@@ -210,7 +212,9 @@ def _progress(mirror: Afr) -> HealProgress | None:
     at_work = mirror.crawler.at_work
     if at_work is None:
         return None
-    return HealProgress(at_work.done, at_work.total, at_work.seconds_left, at_work.begun, at_work.pace.bytes)
+    fills = bool(mirror.copies.unfilled)
+    left = None if fills else at_work.seconds_left
+    return HealProgress(at_work.done, at_work.total, left, at_work.begun, at_work.pace.bytes, fills)
 
 
 def _reason(node: Translator) -> str:

@@ -70,9 +70,8 @@ def node_from_json(told: object) -> NodeStatus:
 
 def _progress(fields: Fields) -> HealProgress:
     done, total = fields.count("done") or 0, fields.count("total") or 0
-    return HealProgress(
-        done, total, fields.number("seconds_left"), fields.number("begun") or 0.0, fields.count("bytes") or 0
-    )
+    left, begun = fields.number("seconds_left"), fields.number("begun") or 0.0
+    return HealProgress(done, total, left, begun, fields.count("bytes") or 0, fields.get("fills", bool, False))
 
 
 class Fields:

@@ -60,14 +60,16 @@ def released(tmp_path_factory):
     return folder
 
 
-def python(folder, *words):
+def python(folder, *words, log=None):
     done = subprocess.run([sys.executable, *words], cwd=folder, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stdout + done.stderr
+    if log is not None:
+        log.append(done.stdout + done.stderr)
     return done.stdout
 
 
-def command(folder, *words):
-    return python(folder, "-m", "volgraph", *map(str, words))
+def command(folder, *words, log=None):
+    return python(folder, "-m", "volgraph", *map(str, words), log=log)
 
 
 def tree(folder, files=FILES):
@@ -142,11 +144,12 @@ def test_disks_on_which_it_has_left_a_heal_to_do_are_healed(released, tmp_path, 
     command(released, "rm", f"{spec}:/t/empty")
     (tmp_path / "away").rename(tmp_path / "b")
 
-    assert command(ROOT, "cat", f"{spec}:/t/a b/é.txt") == "changed"
-    told = command(ROOT, "heal", spec)
+    told = []  # the first command begins to heal, too
+    assert command(ROOT, "cat", f"{spec}:/t/a b/é.txt", log=told) == "changed"
+    command(ROOT, "heal", spec, log=told)
 
     assert files_in(tmp_path / "a" / "t") == files_in(tmp_path / "b" / "t") == FILES | changed
-    assert re.search("came back.*empty", told, re.DOTALL), told  # that release kept no record of removed names
+    assert re.search("came back.*empty|empty.*came back", "".join(told)), told  # it kept no record of removed names
 
 
 @pytest.mark.parametrize("old", ["a", "b", "ab", "client", "a client"])
@@ -167,9 +170,12 @@ def test_a_server_that_was_away_is_healed_whichever_side_is_of_the_first_release
             assert command(client, "cat", f"{spec}:/t/a b/é.txt") == "changed"
             command(client, "heal", spec)
             command(client, "status", spec)
+            named = re.findall(r"(\w+) is served by the first release", command(ROOT, "status", spec))
+            assert "".join(named) == old.removesuffix("client").strip()
             with volgraph.open_sync(spec) as vol:
                 assert vol.pending().clean
                 assert vol.stat("/t/a b/deep/long").st_size == len(FILES["a b/deep/long"])
 
+    assert ("first release" in (tmp_path / "b.log").read_text()) == ("client" in old)
     wanted = {"moved" if name == "empty" else name: contents for name, contents in (FILES | changed).items()}
     assert files_in(tmp_path / "a" / "t") == files_in(tmp_path / "b" / "t") == wanted

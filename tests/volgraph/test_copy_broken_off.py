@@ -331,3 +331,31 @@ def test_a_callback_that_leaves_the_program_ends_its_call_and_not_the_volume(
 
         assert raised.value is leaving
         assert volume.read_bytes("/after") == b"works"
+
+
+@pytest.mark.parametrize("same", [True, False], ids=["the same bytes", "others of that size"])
+@pytest.mark.parametrize("way", ["in", "out"])
+async def test_a_copy_that_is_typed_again_and_broken_off_leaves_a_whole_file_whole(
+    small: Volume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str, same: bool
+) -> None:
+    def stop(path: str, size: int) -> None:
+        raise OSError(errno.EIO, "broken off")
+
+    monkeypatch.setattr("volgraph.copying.copy.PROGRESS_BYTES", 1)
+    new = b"x" * (3 * MEBI)
+    old = new if same else new[:-1] + b"y"
+    (tmp_path / "f").write_bytes(new if way == "in" else old)
+    await small.write_bytes("/f", old if way == "in" else new)
+
+    def copy(**how: object) -> object:
+        return (
+            small.copy_in(tmp_path / "f", "/f", **how) if way == "in" else small.copy_out("/f", tmp_path / "f", **how)
+        )
+
+    error = await breaks_off(lambda: copy(progress=stop))
+
+    assert ("is left incomplete" in str(getattr(error, "__notes__", ""))) is not same
+    if same:
+        assert (tmp_path / "f").read_bytes() == await small.read_bytes("/f") == new
+    await copy()
+    assert (tmp_path / "f").read_bytes() == await small.read_bytes("/f") == new

@@ -98,3 +98,21 @@ def test_other_programs_are_told_why_a_file_of_a_pool_cannot_be_reached(tmp_path
         told = command("cat", f"{spec}:/hello").stderr
 
     assert told.endswith(f":/hello: it cannot be reached now ({disk}: it was ejected, and may be unplugged)\n")
+
+
+def test_a_disk_that_a_command_has_used_is_taken_back(tmp_path: Path) -> None:
+    """With the other disk lost, no command reaches the program. It would go on without what they write."""
+    spec = mirror(tmp_path)
+    with program(spec) as owner:
+        owner.tell("vol.write_bytes('/f', b'old')")
+        assert command("eject", spec, "b").returncode == 0
+        (tmp_path / "a").rename(tmp_path / "away")
+        (tmp_path / "new").write_bytes(b"new")
+
+        assert command("cp", str(tmp_path / "new"), f"{spec}:/f").returncode == 0
+
+        deadline = time.monotonic() + 60
+        while owner.tell("vol.status().children[1].state") != "'up'":
+            assert time.monotonic() < deadline
+            time.sleep(0.2)
+        assert owner.tell("vol.read_bytes('/f')") == "b'new'"

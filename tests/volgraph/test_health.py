@@ -13,7 +13,7 @@ import volgraph
 from volgraph import Graph, Seams
 from volgraph.commands.health_lines import lines_of
 from volgraph.graph.render import Strokes
-from volgraph.graph.translator import ELSEWHERE
+from volgraph.graph.translator import ELSEWHERE, MAKE_WRITABLE
 from volgraph.health import Health, duration, health_of, judged, moment
 from volgraph.next_command import NextCommand
 from volgraph.shell_words import SpecWords
@@ -565,3 +565,21 @@ def test_who_accepts_an_older_disk_knows_that_deleted_files_come_back(why: str) 
 
     assert command.line == "volgraph heal --accept b m.vol"
     assert command.purpose.endswith("files that only it has come back, also if they were deleted since")
+
+
+def test_a_heal_that_fills_a_new_disk_tells_no_share_and_no_time() -> None:
+    filling = mirror(copy("a"), copy("b"), progress=HealProgress(1200, 1210, fills=True))
+
+    assert judged(filling, SPEC).sentence == "healing, 1,200 objects so far"
+
+
+def test_a_mirror_that_is_down_names_the_ways_to_the_files_of_a_disk_that_is_here() -> None:
+    def commands(last: NodeStatus) -> list[str]:
+        down = mirror(copy("a", "down", reason="gone"), last, state="down", reason="below quorum")
+        return [each.line for each in judged(down, SpecWords("m.vol")).commands]
+
+    read_only = copy("b", "down", reason="Read-only file system", way_back=f"{MAKE_WRITABLE}/mnt/b")
+
+    assert "volgraph cp -r --copy b m.vol:/ FOLDER" in commands(read_only)
+    assert "volgraph eject --undo m.vol b" in commands(copy("b", "down", reason=EJECTED))
+    assert not [line for line in commands(copy("b", health=("full",))) if " rm " in line]

@@ -54,7 +54,7 @@ from volgraph.graph.chains import Step
 from volgraph.graph.glances import Paths, Seen
 from volgraph.graph.missed import MISSED_KEY
 from volgraph.graph.seams import monotonic_here
-from volgraph.graph.translator import IN_SPEC
+from volgraph.graph.translator import FIRST_RELEASE, IN_SPEC
 from volgraph.graph.ways import Way, look_along
 
 from .appending import append, needs_second_fd
@@ -408,6 +408,7 @@ class Client(Translator):
             "process-uuid": f"CTX_ID:{self._uuid}-GRAPH_ID:0-PID:{os.getpid():07}-HOST:volgraph"
             f"-PC_NAME:{self.name}-RECON_NO:-{self._attempts:05}",
             "client-version": "volgraph",
+            handshake.LATER_CLIENT_KEY: "1",
         }
         if self.username is not None:
             options["username"] = self.username
@@ -555,6 +556,12 @@ class Client(Translator):
     def whole_files(self) -> bool:
         """What the server has said last: a mirror need not work in another way while one of its servers is away."""
         return self._contents_taken
+
+    @property
+    def health(self) -> str:
+        """As that of a brick: the state, then warnings after commas."""
+        is_old = self._ready is not None and self._ready.limits.first_release
+        return ", ".join([self.state.value, *[FIRST_RELEASE] * is_old])
 
     @property
     def chains(self) -> bool:

@@ -239,6 +239,9 @@ class Session:
             answer = {"ERROR": str(error.filename or error.strerror)}
             self._reply(xid, handshake.setvolume_reply(-1, error.errno or errno.EINVAL, answer))
             return
+        if handshake.is_client_of_first_release(options):
+            old = "is a program of volgraph's first release, and may read a copy that is old or not complete: update it"
+            log.warning("%s: %s %s", self._server.name, self.connection.peer, old)
         self.serving = Serving(
             volume,
             self.client,

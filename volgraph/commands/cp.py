@@ -35,6 +35,7 @@ from .arguments import (
 from .files import is_directory, last_name
 from .missing_paths import NOT_MADE, NOT_MADE_ABOVE, say_what_is_meant
 from .new_mirror import warn_if_new
+from .one_copy import OneCopy, marks_of_parts
 from .running import run
 from .screen import complain, progress
 from .specs import linked, volumes
@@ -72,15 +73,17 @@ async def cp(args: argparse.Namespace) -> int:
         raise Usage(f"both are local paths: write one of them as {meant}, or use the cp of your system")
     if isinstance(target, str) and (meant := _meant(target, sources)):
         raise Usage(f"cp: write {meant} for a path in the volume, or ./{target} for a file here")
-    for source in sources if args.copy is not None else ():
-        await _require_copy(args, source, target)
+    marks = [key for source in sources if args.copy is not None for key in await _require_copy(args, source, target)]
     copies = argparse.Namespace(**{**vars(args), "top": args.copy})
     status = 0
     async with volumes(args) as volume_of, volumes(copies) as copy_of:
         read_from = volume_of if args.copy is None else copy_of
         there, goal_of = await _target(volume_of, target, len(sources) > 1)
         for source in sources:
-            here = VolumeTree(await read_from(source.spec)) if isinstance(source, VolumePath) else LocalTree()
+            here: Tree = LocalTree()
+            if isinstance(source, VolumePath):
+                volume = await read_from(source.spec)
+                here = OneCopy(volume, marks) if marks else VolumeTree(volume)
             try:
                 failed = await _copy(args, here, source, there, goal_of(source))
             except OSError as error:
@@ -90,7 +93,7 @@ async def cp(args: argparse.Namespace) -> int:
                     await say_what_is_meant(await read_from(source.spec), source, error)
                 complain(error)
                 failed = 1
-            status |= failed > 0
+            status |= failed > 0 or (args.r and isinstance(here, OneCopy) and here.parts > 0)
     return status
 
 
@@ -123,7 +126,8 @@ def _way_out(args: argparse.Namespace, graph: Graph, source: str, spec: str) -> 
     return ""
 
 
-async def _require_copy(args: argparse.Namespace, source: VolumePath | str, target: VolumePath | str) -> None:
+async def _require_copy(args: argparse.Namespace, source: VolumePath | str, target: VolumePath | str) -> list[str]:
+    """Returns the keys that mark a part of a file there."""
     if isinstance(source, str):
         raise Usage(f"{source}: --copy reads one copy of a volume: write SPEC:/path")
     if isinstance(target, VolumePath) and is_same_spec(target.spec, source.spec):
@@ -141,6 +145,7 @@ async def _require_copy(args: argparse.Namespace, source: VolumePath | str, targ
     if passed := _readers_above(graph, args.copy):
         how = f"{args.copy} is read as it is stored, without what {' and '.join(passed)} above it makes of the bytes"
         print(printable(f"volgraph: {how}"), file=sys.stderr)
+    return marks_of_parts(graph, args.copy)
 
 
 def _readers_above(graph: Graph, copy: str) -> list[str]:

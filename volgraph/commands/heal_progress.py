@@ -69,7 +69,8 @@ class ProgressLine:
 
 
 def progress_line(progress: HealProgress, speed: float) -> str:
-    words = [f"{progress.percent} %", f"{progress.done:,} of {progress.total:,}", f"{human(int(speed))}/s"]
+    words = [] if progress.fills else [f"{progress.percent} %", f"{progress.done:,} of {progress.total:,}"]
+    words.append(f"{human(int(speed))}/s")
     if progress.seconds_left is not None:
         words.append(f"{duration(progress.seconds_left)} left")
     return ", ".join(words)

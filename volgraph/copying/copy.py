@@ -289,7 +289,14 @@ class Copy:
         """A copy that is typed again cannot write the read-only files that it has made, and need not."""
         with suppress(OSError):
             st, there = item.st, await self.target.stat(item.there, item.is_top)
-            if (there.st_mode, there.st_size, there.st_mtime_ns) != (st.st_mode, st.st_size, st.st_mtime_ns):
+            is_alike = (there.st_mode, there.st_mtime_ns) == (st.st_mode, st.st_mtime_ns)
+            return is_alike and await self._has_same_bytes(item, reader)
+        return False
+
+    async def _has_same_bytes(self, item: _Item, reader: Reader) -> bool:
+        with suppress(OSError):
+            st, there = item.st, await self.target.stat(item.there, item.is_top)
+            if not mode_bits.S_ISREG(there.st_mode) or there.st_size != st.st_size:
                 return False
             async with self.target.reading(item.there, item.is_top) as other:
                 offset = 0
@@ -314,20 +321,25 @@ class Copy:
         return True
 
     async def _filled(self, item: _Item, reader: Reader) -> None:
-        """Make the file, or empty the one that is there, and fill it."""
-        st = item.st
+        """Make the file, or empty the one that is there, and fill it.
+
+        One that has these bytes already is not emptied: a copy that is typed again, and broken off again, would take
+        away a file that was whole. It is written all the same, as only one of its copies was read."""
+        st, has_holes = item.st, item.st.st_blocks * 512 < item.st.st_size
+        keeps = st.st_size > 0 and not (has_holes or item.only_new) and await self._has_same_bytes(item, reader)
         begun: list[Identity | None] = []
         try:
-            writing = self.target.writing(item.there, item.is_top, begun.append, bytes_in(st), item.only_new)
+            writing = self.target.writing(item.there, item.is_top, begun.append, bytes_in(st), item.only_new, keeps)
             async with writing as writer:
-                size = None
-                if st.st_blocks * 512 < st.st_size:
+                size: int | None
+                if has_holes:
                     size = await self._with_holes(item, reader, writer)
                 else:
-                    await self._range(item, reader, writer, 0, None)
+                    end = await self._range(item, reader, writer, 0, None)
+                    size = end if keeps and end < st.st_size else None  # it has become shorter meanwhile
                 await writer.finish(st, size, await reader.xattrs())
         except BaseException as error:  # an error, or a cancellation
-            stays = bool(begun)
+            stays = bool(begun) and not (keeps and begun[0] is None)
             try:
                 stays = stays and await self._stays_incomplete(item, begun[0])
             finally:  # also after a second Ctrl-C

@@ -121,7 +121,7 @@ class LocalTree:
 
     @asynccontextmanager
     async def writing(
-        self, path: str, follow: bool, begun: Begun, needs: int = 0, only_new: bool = False
+        self, path: str, follow: bool, begun: Begun, needs: int = 0, only_new: bool = False, keeps: bool = False
     ) -> AsyncIterator[LocalWriter]:
         with ExitStack() as stack:
             made: Identity | None = None
@@ -132,7 +132,7 @@ class LocalTree:
                 if only_new:
                     raise
                 require_room(path, follow, needs)
-                fd = stack.enter_context(opened(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, follow))
+                fd = stack.enter_context(opened(path, os.O_WRONLY | os.O_CREAT | (0 if keeps else os.O_TRUNC), follow))
             begun(made)
             yield LocalWriter(path, fd)
 

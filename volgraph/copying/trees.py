@@ -76,11 +76,11 @@ class Tree(Protocol):
     def reading(self, path: str, follow: bool) -> AbstractAsyncContextManager[Reader]: ...
 
     def writing(
-        self, path: str, follow: bool, begun: Begun, needs: int = 0, only_new: bool = False
+        self, path: str, follow: bool, begun: Begun, needs: int = 0, only_new: bool = False, keeps: bool = False
     ) -> AbstractAsyncContextManager[Writer]:
         """Make a file, or empty the one that is there. `begun` is called as soon as that has happened, also if the
         caller is cancelled meanwhile. The file that is there stays as it is with ENOSPC, if there is no room for
-        `needs` bytes, and with EEXIST, if the caller wants `only_new` ones."""
+        `needs` bytes, and with EEXIST, if the caller wants `only_new` ones. `keeps`: it is not emptied."""
         ...
 
     @property

@@ -26,6 +26,7 @@ from .room import free_in_volume, growth, most_for_a_file, no_room
 from .trees import CLEAN_UP_SECONDS, Begun, Identity, identity_of
 
 READ, WRITE, NEW = Mode.parse("rb"), Mode.parse("wb"), Mode.parse("xb")
+OVER = Mode(readable=False, writable=True, create=True, exclusive=False, truncate=False, append=False)
 
 
 @define
@@ -127,17 +128,17 @@ class VolumeTree:
 
     @asynccontextmanager
     async def writing(
-        self, path: str, follow: bool, begun: Begun, needs: int = 0, only_new: bool = False
+        self, path: str, follow: bool, begun: Begun, needs: int = 0, only_new: bool = False, keeps: bool = False
     ) -> AsyncIterator[VolumeWriter]:
         """A create that has reached a copy cannot be called back. So it runs to its end, even if the caller is
         cancelled: else an empty file would stay, and look whole."""
         top = self.volume.graph.top
-        was_up = top.state is State.UP
-        opening = self.volume.graph.tasks.start(self._made_or_emptied(path, follow, needs, only_new))
+        was_up = top.state is State.UP  # if it goes down meanwhile, only the answer may be lost
+        opening = self.volume.graph.tasks.start(self._made_or_emptied(path, follow, needs, only_new, keeps))
         try:
             file, made = await opening
         except OSError as error:
-            if error.errno == errno.ENOTCONN and was_up and top.state is not State.UP:  # only the answer may be lost
+            if error.errno == errno.ENOTCONN and was_up and top.state is not State.UP and not keeps:
                 error.add_note(f"{self.named(path)} may be left empty")
             raise
         except BaseException as error:
@@ -152,7 +153,7 @@ class VolumeTree:
             yield VolumeWriter(file)
 
     async def _made_or_emptied(
-        self, path: str, follow: bool, needs: int, only_new: bool
+        self, path: str, follow: bool, needs: int, only_new: bool, keeps: bool
     ) -> tuple[File, Identity | None]:
         try:
             file = await self.volume._open(path, NEW, PRIVATE, follow)
@@ -161,7 +162,7 @@ class VolumeTree:
             if only_new:
                 raise
             await self.require_room(path, follow, needs)
-            return await self.volume._open(path, WRITE, PRIVATE, follow), None
+            return await self.volume._open(path, OVER if keeps else WRITE, PRIVATE, follow), None
 
     async def require_room(self, path: str, follow: bool, needs: int) -> None:
         """ENOSPC: new contents of this size are known not to fit in place of the file."""

@@ -97,3 +97,20 @@ async def test_a_copy_that_refused_a_change_while_it_was_up_is_not_read_alone(fo
 
         bench.switches[0].turn(True)
         assert await bench.read("doc") == b"new"
+
+
+async def test_a_copy_that_ran_full_in_one_file_serves_the_others_alone() -> None:
+    """It misses the later writes, too, and knows of itself that it has only a part."""
+    async with mirror(self_heal_daemon=True) as bench:
+        await bench.write("doc", b"whole")
+        fd = await bench.create("video")
+        bench.switches[1].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
+        for offset in range(3):
+            await bench.top.writev(bench.call, fd, b"x", offset)
+        await bench.top.flush(bench.call, fd)
+        await afr_of(bench).rest()
+        bench.switches[0].turn(False)
+
+        assert await bench.read("doc") == b"whole"
+        with pytest.raises(OSError, match="only a part"):
+            await bench.read("video")

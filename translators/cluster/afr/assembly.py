@@ -23,7 +23,7 @@ from volgraph.graph import (
     fail,
 )
 
-from .changelog import Keys, milestone_keys
+from .changelog import Keys, incomplete_key, milestone_keys
 from .changes.contents import ContentChanges
 from .changes.names import NameChanges
 from .changes.open_transactions import OpenTransactions
@@ -121,7 +121,7 @@ class Assembly(ReplicaSet):
             farewells=f"{own}.farewells.volgraph-id",
             used=f"{own}.used.volgraph-id",
             wanted=f"{own}.wanted.volgraph-id",
-            incomplete=f"{own}.volgraph-incomplete",
+            incomplete=incomplete_key(self.name),
             arbiters=frozenset((len(self.children) - 1,) if self.arbiter_count else ()),
         )
 

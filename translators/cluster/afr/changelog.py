@@ -112,6 +112,10 @@ def unpacked(value: object) -> Counters:
     return NONE
 
 
+def incomplete_key(afr: str) -> str:
+    return f"trusted.afr.{afr}.volgraph-incomplete"
+
+
 def milestone_keys(name: str, children: int) -> tuple[str, ...]:
     return tuple(f"trusted.afr.{name}.{place}{MILESTONE_SUFFIX}" for place in range(children))
 

@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence
 from struct import Struct
 from uuid import UUID
 
+import attrs
+
 from volgraph.graph import Flock, Gfid, ProtocolError, State
 from volgraph.graph.lazy_attrs import define, frozen
 
@@ -58,6 +60,8 @@ RECORD_BYTES_KEY, OPEN_FDS_KEY = "volgraph-record-size-max", "volgraph-open-fds-
 CHAIN_KEY, WAYS_KEY, BRIEF_KEY = "volgraph-chain", "volgraph-ways", "volgraph-brief"
 CONTENTS_KEY, GLANCES_KEY = "volgraph-contents", "volgraph-glances"
 FLUSH_KEY = "volgraph-flush-only-unlocks"
+LATER_CLIENT_KEY = "volgraph-knows-copies"
+"""Sent by clients that tell good copies from replaced and half-filled ones, as those of the first release do not."""
 
 PONG = RESULT.pack(0, 0) + WORD.pack(0)
 
@@ -162,6 +166,8 @@ class Limits:
     """The server takes the message `glances` (see `wire/glances.py`)."""
     flush_only_unlocks: bool = False
     """See `Translator.flush_only_unlocks`."""
+    first_release: bool = False
+    """The server is volgraph's first. It tells no limits, and unlike GlusterFS it calls itself by a bare UUID."""
 
     @property
     def known(self) -> bool:
@@ -185,7 +191,19 @@ class Limits:
         record_bytes, open_fds = (_number(dicts.old_text(answered, key)) for key in (RECORD_BYTES_KEY, OPEN_FDS_KEY))
         extensions = (CHAIN_KEY, WAYS_KEY, BRIEF_KEY, CONTENTS_KEY, GLANCES_KEY, FLUSH_KEY)
         knows = (dicts.old_text(answered, key) == "1" for key in extensions)
-        return cls(record_bytes, open_fds, *knows)
+        is_first = record_bytes == NO_LIMIT and _is_uuid(dicts.old_text(answered, "process-uuid") or "")
+        return attrs.evolve(cls(record_bytes, open_fds, *knows), first_release=is_first)
+
+
+def _is_uuid(text: str) -> bool:
+    try:
+        return str(UUID(text)) == text
+    except ValueError:
+        return False
+
+
+def is_client_of_first_release(options: Mapping[str, bytes]) -> bool:
+    return dicts.old_text(options, "client-version") == "volgraph" and LATER_CLIENT_KEY not in options
 
 
 def _number(value: str | None) -> int:

@@ -11,16 +11,19 @@ from contextlib import suppress
 
 from volgraph.graph.lazy_attrs import define
 
+from ..name_rules import RESERVED_IN_ROOT
+from .owner import FILE_NAME
+
 EJECTED = "it was ejected, and may be unplugged"
 """Why such a brick is down."""
 
-_REMOVED, _MOVED = 0x400, 0x800
+_WRITTEN, _REMOVED, _MOVED = 0x2, 0x400, 0x800
 """Events of inotify(7). That of an unmounted file system always comes."""
 
 
 @define(eq=False)
 class Ejected:
-    """`watch`: the descriptor that has something to read once the disk is gone; -1: nothing tells that."""
+    """`watch`: the descriptor that has something to read once that is over; -1: nothing tells that."""
 
     watch: int = -1
 
@@ -36,9 +39,18 @@ class Ejected:
                 watch = -1
             self.watch = watch
 
+    def watch_owner(self, directory: str) -> None:
+        """Once the brick is given back. If no other disk is left, programs cannot reach this one, and open the brick
+        themselves. Then it has to be used here again, or their changes would not be seen."""
+        import ctypes
+
+        if self.watch >= 0:
+            record = os.path.join(os.fsencode(directory), RESERVED_IN_ROOT, FILE_NAME)
+            ctypes.CDLL(None).inotify_add_watch(self.watch, record, _WRITTEN)
+
     @property
-    def is_gone(self) -> bool:
-        """Was the disk taken out since?"""
+    def is_over(self) -> bool:
+        """Was the disk taken out since, or used by another program?"""
         try:
             return self.watch >= 0 and bool(os.read(self.watch, 4096))
         except BlockingIOError:

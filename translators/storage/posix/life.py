@@ -402,7 +402,7 @@ class PosixLife(PosixSettings):
         if self._is_lent:
             raise OSError(errno.EROFS, os.strerror(errno.EROFS), self.directory)
         if self._ejected is not None:
-            if not self._ejected.is_gone:
+            if not self._ejected.is_over:
                 raise OSError(errno.ENODEV, EJECTED)
             self._forget_ejection()
         if self._opened is None:
@@ -537,6 +537,7 @@ class PosixLife(PosixSettings):
             await self._worker.idle()  # these calls use descriptors of their own
             await self._watch.checks.idle()
             await self._run_anyway(self._give_back, was_up)
+            await self._run_anyway(ejected.watch_owner, self.directory)
             self.graph.node_changed()
 
     async def take_back(self) -> None:

@@ -218,7 +218,8 @@ class Change(Generic[R]):
             return self.blame
         up = self.transaction.afr.copies.up
         told = {child for child, outcome in outcomes.items() if child in up and outcome.errno != errno.ENOTCONN}
-        return self.blame - told
+        self.transaction.refused_bytes |= self.blame & told
+        return self.blame - self.transaction.refused_bytes
 
     def _mark_new_object(self) -> Phases[None]:
         """Blame the copies that missed the making of an object for its attributes and contents, too.

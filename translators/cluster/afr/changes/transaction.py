@@ -125,6 +125,8 @@ class Transaction:
     _refusing: frozenset[int] = field(init=False, default=frozenset())
     """The children that are in reach, and have refused bytes, as a full disk does. They may hold the first of several
     changes, or a part of one. They are told so together with the blame."""
+    refused_bytes: frozenset[int] = field(init=False, default=frozenset())
+    """The same, also after they were told. They get no later change of this transaction, and need not be told again."""
     _last_call: Call | None = field(init=False, default=None)
     """The last call that `owned` was asked for, and what it returned."""
     _last_call_owned: Call = field(init=False)

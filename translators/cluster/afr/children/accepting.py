@@ -12,6 +12,7 @@ import anyio.lowlevel
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, XattropKind, fail, fan_out
 from volgraph.graph.missed import MISSED_KEY, NOTHING, Missed, copy_tag, pack
+from volgraph.graph.translator import MAKE_WRITABLE
 from volgraph.translators.cluster.synced_root import synced
 
 from ..changelog import Record, milestone_keys, taken_back
@@ -178,7 +179,9 @@ def _right_children(afr: ReplicaSet, known: KnownChildren, child: int) -> frozen
     if silent := [each for each in silent if not is_on_no_list(afr.copies.names.index(each), lists)]:
         once = f"once {', '.join(silent)} can be asked, which may have newer files"
         lost = f"only if {silent[0]} is lost for good: heal --forget {silent[0]}"
-        raise fail(errno.ENOTCONN, f"{afr.name}: {name} can be accepted {once} ({lost})")
+        way_back = afr.children[afr.copies.names.index(silent[0])].way_back
+        first = f"{way_back}; " if MAKE_WRITABLE in way_back else ""  # it is here, and has its files
+        raise fail(errno.ENOTCONN, f"{afr.name}: {name} can be accepted {once} ({first}{lost})")
     out = {child, *known.milestones.gone_back}
     candidates = {number: identity for number, identity in identities.items() if number not in out}
     others = agreeing(candidates, afr.copies.up)

@@ -11,13 +11,17 @@ Every program tells each server which copies it knows. There are two cases:
 from __future__ import annotations
 
 import errno
+import logging
 from collections.abc import Collection, Iterator
 
 from volgraph.graph import ROOT_LOC, Translator, children_first, fail
 from volgraph.graph.keys import CLIENTS_KEY, KNOWING_KEY, NOT_KNOWING_KEY
+from volgraph.graph.translator import FIRST_RELEASE
 
 from ..replica_set import ReplicaSet
 from .identities import NO_ID, Identity
+
+log = logging.getLogger("volgraph.afr")
 
 
 def questions(afr: ReplicaSet, child: int, identity: Identity | None) -> Iterator[str]:
@@ -36,6 +40,9 @@ async def require_known_to_all(afr: ReplicaSet, others: Collection[int], new: in
         count = await _number(afr, node, _question(afr, new))
         if count is None:  # an older server
             count = await _number(afr, node, CLIENTS_KEY)
+        if any(FIRST_RELEASE in getattr(each, "health", "") for each in children_first(node)):
+            unseen = f"it cannot tell whether a program has a spec without {name}. End all such, then: heal --verify"
+            log.warning("%s: %s is %s: %s", afr.name, node.name, FIRST_RELEASE, unseen)
         if count:  # None: a local disk has one program at a time, and the others go through it
             programs = "another program uses" if count == 1 else f"{count} other programs use"
             raise fail(

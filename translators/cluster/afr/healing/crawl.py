@@ -172,9 +172,6 @@ class WholeRun(Run):
     listed: float = math.inf
     """So many healed objects are kept in `outcome`; the others are counted."""
     unlisted: int = 0
-    is_asked_for: bool = False
-    """A person reads the report. Only then does a heal look for what a copy with other users lacks: they may have
-    removed it."""
     fault: str = ""
     """For people: the last fault of the healer itself."""
 
@@ -638,6 +635,10 @@ class Crawler:
         except Exception as fault:
             run.fault = self._faults.tell(fault, run.path_of(gfid) or gfid)
             result, reason = Result.FAILED, run.fault
+        except anyio.get_cancelled_exc_class():  # a short command ends, and the next heal would find nothing to tell
+            if came_back := healing.name_changes()[1]:
+                self._log_what_came_back(run.path_of(gfid), came_back)
+            raise
         self._note_files(healing.made_whole, run)
         item = self._item(healing)
         item.damaged = self._named(tuple(map(healing.name, sorted(damaged))))
@@ -648,10 +649,9 @@ class Crawler:
             if result is Result.HEALED:
                 reason = "; ".join(filter(None, (healing.because, *remarks)))
             if remarks and not (result is Result.HEALED and run.is_asked_for):  # no person reads them in a report
-                path = item.path or await path_of_directory(self.afr, gfid) or b"a directory"
-                log.warning("%s has healed %s (%s)", self.afr.name, os.fsdecode(path), "; ".join(remarks))
+                await self._log_remarks(gfid, remarks, item.path)
         if item.came_back and not run.is_asked_for:
-            await self._log_what_came_back(item)
+            self._log_what_came_back(item.path or await path_of_directory(self.afr, gfid), item.came_back)
         item.reason, item.conflicts = reason, conflicts
         run.note(result, item)
         if gfid in run.unhealed and gfid not in run.waiting and healing.may_be_directory:
@@ -680,11 +680,16 @@ class Crawler:
                     with suppress(FileNotFoundError):
                         await child.unlink(call, Loc(parent=where, name=gfid.text.encode()))
 
-    async def _log_what_came_back(self, item: HealItem) -> None:
+    async def _log_remarks(self, gfid: Gfid, remarks: Sequence[str], path: bytes | None = None) -> None:
+        """Such as a version that was kept beside its file. No person reads the report of this heal."""
+        path = path or await path_of_directory(self.afr, gfid) or b"a directory"
+        log.warning("%s has healed %s (%s)", self.afr.name, os.fsdecode(path), "; ".join(remarks[:NAMES_IN_MESSAGE]))
+
+    def _log_what_came_back(self, directory: bytes | None, came_back: Sequence[NameChange]) -> None:
         """No person reads the report of a heal in the background."""
-        path = os.fsdecode(item.path or await path_of_directory(self.afr, item.gfid) or b"a directory")
-        names = ", ".join(repr(os.fsdecode(each.path)) for each in item.came_back[:NAMES_IN_MESSAGE])
-        more = len(item.came_back) - NAMES_IN_MESSAGE
+        path = os.fsdecode(directory or b"a directory")
+        names = ", ".join(repr(os.fsdecode(each.path)) for each in came_back[:NAMES_IN_MESSAGE])
+        more = len(came_back) - NAMES_IN_MESSAGE
         told = f"{names} and {more:,} more" if more > 0 else names
         log.warning("%s: in %s, %s came back: remove again what was removed on purpose", self.afr.name, path, told)
 
@@ -885,7 +890,10 @@ class Crawler:
                 async with healing.holding(Kind.ENTRY, waits=True):
                     await healing.inspect()
                     healing.require_all()
-                    return await heal_one_name(healing, name, found.append, frees)
+                    settled = await heal_one_name(healing, name, found.append, frees)
+                if remarks := run.remarks.pop(directory, []):
+                    await self._log_remarks(directory, remarks)
+                return settled
         except CameOrWent:
             return await self._settle(Run(), directory, name, frees)
         except (OSError, NotNow, SplitBrain):

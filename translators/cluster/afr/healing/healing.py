@@ -144,6 +144,9 @@ class Run:
     """By object, the child that decides where it stands, whatever is on record (see `deadlocks`)."""
     ranks: Sequence[int] = ()
     """The children in the order in which they become the leaders of directories."""
+    is_asked_for: bool = False
+    """A person reads the report. Only then does a heal look for what a copy with other users lacks: they may have
+    removed it."""
     remarks: dict[Gfid, list[str]] = field(factory=dict)
     """For people, by directory: what the heal has joined, and the moves that it has undone."""
     searches_places: bool = False

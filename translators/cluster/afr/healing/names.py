@@ -6,6 +6,8 @@ lacks is put there.
 
 from __future__ import annotations
 
+import logging
+import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 
@@ -33,6 +35,8 @@ from .report import Conflict
 from .simple_files import BYTES_MAX
 from .stand_ins import nobody_has_bytes
 from .versions import remember_versions
+
+log = logging.getLogger("volgraph.afr")
 
 PROBLEMS_IN_MESSAGE = 5
 STEPS_AT_ONCE = 16
@@ -380,6 +384,9 @@ class Names:
         new = self._beside.get((name, iatt.gfid))
         if new is None:
             new = self._beside[name, iatt.gfid] = await keep_name_beside(self.healing, child, name)
+            if not self.healing.run.is_asked_for:  # no person reads a report. At once: a script may end before the heal
+                names = self.healing.afr.name, self.healing.name(child), os.fsdecode(name), os.fsdecode(new)
+                log.warning("%s: %s had another version of %r: it is kept beside, as %r", *names)
         else:
             await self.healing.child(child).rename(self.healing.call, self.places.at(name), self.places.at(new))
         self.holders.setdefault(new, {})[child] = iatt

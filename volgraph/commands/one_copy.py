@@ -1,0 +1,46 @@
+"""What `cp --copy` reads from: one copy of a mirror, without the mirror above it that would refuse a part of a file."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+
+from volgraph.graph import Call, Gfid, Graph, Loc, children_first
+from volgraph.graph.lazy_attrs import define, field
+from volgraph.volspec.errors import printable
+
+from ..copying.volume_tree import VolumeReader, VolumeTree
+
+
+def marks_of_parts(graph: Graph, copy: str) -> list[str]:
+    """The keys by which the mirrors above a copy mark a file there that is not complete."""
+    from volgraph.translators import Afr
+    from volgraph.translators.cluster.afr.changelog import incomplete_key
+
+    above = [afr for afr in graph.find(Afr) if any(each.name == copy for each in children_first(afr)[:-1])]
+    return [incomplete_key(afr.name) for afr in above]
+
+
+@define
+class OneCopy(VolumeTree):
+    """A part is copied all the same, as it may be all that is left. But it is named: it may look like a whole file."""
+
+    marks: Sequence[str] = ()
+    parts: int = field(init=False, default=0)
+
+    @asynccontextmanager
+    async def reading(self, path: str, follow: bool) -> AsyncIterator[VolumeReader]:
+        async with VolumeTree.reading(self, path, follow) as reader:
+            if await self._is_part(reader.file._fd.gfid):
+                self.parts += 1
+                told = f"{self.named(path)}: {self.volume.graph.top.name} may have only a part of this file"
+                print(printable(f"volgraph: {told}: check it, or get it from another copy"), file=sys.stderr)
+            yield reader
+
+    async def _is_part(self, gfid: Gfid) -> bool:
+        with suppress(OSError):  # the reads tell what is wrong
+            found = await self.volume.graph.top.lookup(Call(xdata=dict.fromkeys(self.marks, 1)), Loc(gfid))
+            values = map((found.xdata or {}).get, self.marks)
+            return any(isinstance(value, bytes) and any(value) for value in values)
+        return False
