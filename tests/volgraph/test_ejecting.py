@@ -112,7 +112,7 @@ def test_a_disk_that_a_command_has_used_is_taken_back(tmp_path: Path) -> None:
         assert command("cp", str(tmp_path / "new"), f"{spec}:/f").returncode == 0
 
         deadline = time.monotonic() + 60
-        while owner.tell("vol.status().children[1].state") != "'up'":
+        while owner.tell("vol.status().children[1].state == 'up'") != "True":
             assert time.monotonic() < deadline
             time.sleep(0.2)
         assert owner.tell("vol.read_bytes('/f')") == "b'new'"
