@@ -8,31 +8,14 @@ from contextlib import closing
 import pytest
 
 import volgraph
+from tests.volgraph.attaching.scene import mirror
 from volgraph.command import main
 from volgraph.fsspec import VolumeFileSystem
-
-SPEC = """
-volume a
-  type storage/posix
-  option directory {0}/a
-end-volume
-volume b
-  type storage/posix
-  option directory {0}/b
-end-volume
-volume mirror
-  type cluster/afr
-  subvolumes a b
-end-volume
-"""
 
 
 @pytest.fixture
 def spec(tmp_path):
-    for name in "ab":
-        (tmp_path / name).mkdir()
-    (tmp_path / "m.vol").write_text(SPEC.format(tmp_path))
-    return str(tmp_path / "m.vol")
+    return mirror(tmp_path)
 
 
 @pytest.fixture
