@@ -193,11 +193,17 @@ class Survey:
 
     async def is_in_conflict(self, directory: Mapping[str, Gfid], name: bytes, copies: Mapping[str, Iatt]) -> bool:
         """Do the copies have different objects at a name, and no record says which one counts? Then its lookup is
-        EIO."""
-        if len({(iatt.gfid, iatt.kind) for iatt in copies.values()}) < 2 or all(i.is_dir for i in copies.values()):
+        EIO. A heal joins two directories, unless they compete."""
+        from volgraph.translators.cluster.afr.reads.competing import competing
+
+        if len({(iatt.gfid, iatt.kind) for iatt in copies.values()}) < 2:
             return False
+        afr, parent = self.afr, next(iter(directory.values()))
         try:
-            await self.afr.lookup(self.afr.copies.own_call(), Loc(parent=next(iter(directory.values())), name=name))
+            holding = {number: copies[child.name] for number, child in enumerate(afr.children) if child.name in copies}
+            if all(iatt.is_dir for iatt in copies.values()) and not await competing(afr, parent, name, holding):
+                return False
+            await afr.lookup(afr.copies.own_call(), Loc(parent=parent, name=name))
         except OSError as error:
             return error.errno == errno.EIO
         return False

@@ -35,12 +35,14 @@ reads: how a read finds a good copy
     glances              the same for several paths, where other clients use the copies, too
     along_a_way          a whole path, with one question to each copy
     lookup, votes        the object at a name, and which copies decide if they differ
+    competing            two versions at one name, each made while the other copy was away
     usual_answer         the same where nothing is to be judged
     damaged_copies       no older copy is read in the place of a damaged one
     removed_files        open files that have lost their last name, but not on every copy
     sure_look            a name, while no client can change it
     without_gfid         gives a gfid to an object that a lookup finds without one
     listing              the directory of one child
+    indices              the objects that bear marks on one child
     listed_copies        learn from a listing which copies of its objects are good
     joined_listing, missing_names    the names of all copies in one listing
     names_beside         the names that a copy has for an object in one directory

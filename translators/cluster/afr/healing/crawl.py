@@ -23,13 +23,9 @@ import attrs
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
-    Call,
-    Entry,
     Gfid,
     Loc,
     ReplyFuture,
-    State,
-    Translator,
     XattropKind,
     copies_below,
     fail,
@@ -39,7 +35,8 @@ from volgraph.graph.lazy_attrs import define, field
 
 from ..changelog import ZEROS, Kind
 from ..copies import QUICK_BYTES_MAX
-from ..reads.listing import ASIDE, entries_of, inside
+from ..reads.indices import INDICES, MISSED, UNDER_CHANGE, index_of
+from ..reads.listing import ASIDE, inside
 from ..replica_set import ReplicaSet
 from .at_work import AtWork
 from .contents import keep_edits
@@ -84,9 +81,6 @@ R = TypeVar("R")
 
 log = logging.getLogger("volgraph.afr")
 
-MISSED, UNDER_CHANGE = "glusterfs.xattrop_index_gfid", "glusterfs.xattrop_dirty_gfid"
-INDICES = (MISSED, UNDER_CHANGE)
-"""The virtual directories in which a brick lists the objects that bear marks."""
 PASSES_MAX = 64
 """One heal may make another one possible. So what is left after a pass is tried again, in at most this many passes."""
 HEALED_LISTED = 10_000
@@ -99,43 +93,6 @@ PLACING_ROUNDS = 3
 """How often a lookup heals the directories above one that was moved by hand."""
 PAUSE_SECONDS, PAUSE_SECONDS_MAX = 1.0, 600.0
 """The pause of the background heal after an error. It doubles with each further error, up to the second value."""
-
-
-async def index_of(node: Translator, call: Call, indices: Sequence[str] = INDICES) -> set[Gfid] | None:
-    """The objects that bear marks, as the bricks below `node` list them. None: one of them keeps no index that can be
-    seen from here.
-
-    Below a cluster only the children that are up are asked. What another one knows is healed when it is back.
-    """
-    if len(node.below) > 1:
-        everything: set[Gfid] = set()
-        for below in node.below:
-            if below.state is not State.UP:
-                continue
-            part = await index_of(below, call, indices)
-            if part is None:
-                return None
-            everything |= part
-        return everything
-    gfids: set[Gfid] = set()
-    for index in indices:
-        try:
-            where = Gfid((await node.getxattr(call, ROOT_LOC, index)).values[index])
-            gfids |= _gfids_of(await entries_of(node, call, where))
-        except OSError as error:
-            if error.errno in (errno.ENODATA, errno.EOPNOTSUPP, errno.ENOENT, errno.ESTALE):
-                return None
-            raise
-    return gfids
-
-
-def _gfids_of(entries: Iterable[Entry]) -> set[Gfid]:
-    """The gfids among the names of an index. Its base file has a name that is no gfid."""
-    found: set[Gfid] = set()
-    for entry in entries:
-        with suppress(ValueError):
-            found.add(Gfid.from_text(entry.name.decode()))
-    return found
 
 
 Listener: TypeAlias = Callable[[Gfid | None, bool, HealReport], object]

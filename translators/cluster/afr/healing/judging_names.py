@@ -16,6 +16,7 @@ from volgraph.graph.missed import LACKED, UNKNOWN, Stood
 
 from ..changelog import Kind, Record
 from ..on_record import OnRecord, is_what_it_missed, missed_at, missed_by_copies, was_removed
+from ..reads.competing import are_successors, competing
 from ..reads.inspecting import ABSENT, look_for_moves, placing_copies
 from ..reads.listing import ASIDE, entries_of, list_all
 from ..verdict import Copy, conflict, standing
@@ -33,13 +34,14 @@ class Decision:
 
     `iatt` is the object that stands there (None: nothing), and `by` are the copies that have it. Other objects are
     removed, except on two groups of copies: on those `beside` the object gets another name, and on those `merged` two
-    directories become one.
+    directories become one. `chosen`: the policy has decided a conflict.
     """
 
     iatt: Iatt | None
     by: frozenset[int]
     beside: frozenset[int] = frozenset()
     merged: frozenset[int] = frozenset()
+    chosen: bool = False
 
     def like(self, iatt: Iatt) -> bool:
         """Is this the object that is to stand there?"""
@@ -357,21 +359,23 @@ class Judge:
         order:
 
         1. An equal file: it is replaced.
-        2. Both are directories: they become one if both are new. Otherwise the other one is kept beside.
-        3. Anything else on a copy that is not good: it is kept beside.
-        4. Anything else on a good copy: a conflict, which the policy decides. What loses is kept beside, unless it is
-           to be discarded. SplitBrain: there is no policy, or it cannot tell.
+        2. Both are directories, and neither is `competing`: they become one if both are new. Otherwise the other one
+           is kept beside.
+        3. Anything else on a good or a competing copy: a conflict, which the policy decides. What loses is kept beside,
+           unless it is to be discarded. SplitBrain: there is no policy, or it cannot tell.
+        4. Anything else: it is kept beside.
         """
-        first = good[min(good)]
-        merged, other = await self._compared(first, holding)
-        policy = self.healing.run.policy
-        if not other.isdisjoint(good):
-            first = self._chosen(name, good)
-            merged, other = await self._compared(first, holding)
-            other = frozenset() if policy.discard else other
+        first, healing = good[min(good)], self.healing
+        competitors = await competing(healing.afr, healing.gfid, name, holding)
+        versions = {child: iatt for child, iatt in holding.items() if child in good or child in competitors}
+        merged, other = await self._compared(first, holding, competitors)
+        if chosen := not other.isdisjoint(versions):
+            first = self._chosen(name, versions)
+            merged, other = await self._compared(first, holding, competitors)
+            other = frozenset() if healing.run.policy.discard else other
         by = holders_of(first, holding)
         apart = frozenset([child for child in merged if await self._has_own_past(name, child, holding, first)])
-        return Decision(first, by, beside=other | apart, merged=merged - apart)
+        return Decision(first, by, beside=other | apart, merged=merged - apart, chosen=chosen)
 
     async def _has_own_past(self, name: bytes, child: int, holding: Mapping[int, Iatt], first: Iatt) -> bool:
         """Must a copy's directory stay apart from the `first` one? Yes if the volume has removed it, if a copy has
@@ -382,14 +386,8 @@ class Judge:
             return False  # a killed heal has begun to join them
         without = set(healing.members) - holders_of(holding[child], holding)
         is_elsewhere = await healing.has(child, first.gfid) or await healing.any_has(without, own)
-        return is_elsewhere or (child, own) in self._stood or self._are_successors(name, child, holding, first)
-
-    def _are_successors(self, name: bytes, child: int, holding: Mapping[int, Iatt], first: Iatt) -> bool:
-        """Has each of the two copies missed that the other one took the same directory away from this name?"""
-        stood = self.missed.get(name, {})
-        gone = stood.get(child, UNKNOWN)
-        others = [stood.get(other, UNKNOWN).gfid for other in holders_of(first, holding)]
-        return gone.is_directory and gone.gfid in others
+        is_successor = are_successors(self.missed.get(name, {}), child, holders_of(first, holding))
+        return is_elsewhere or (child, own) in self._stood or is_successor
 
     def _chosen(self, name: bytes, good: Mapping[int, Iatt]) -> Iatt:
         """The object that the policy chooses. SplitBrain: there is no policy, or it cannot tell."""
@@ -405,15 +403,17 @@ class Judge:
             raise SplitBrain(Conflict.between(why, versions, name)) from None
         return good[min(right)]
 
-    async def _compared(self, first: Iatt, holding: Mapping[int, Iatt]) -> tuple[frozenset[int], frozenset[int]]:
-        """The copies that have another directory there, and those that have something else: neither this object nor an
-        equal file."""
+    async def _compared(
+        self, first: Iatt, holding: Mapping[int, Iatt], competitors: frozenset[int]
+    ) -> tuple[frozenset[int], frozenset[int]]:
+        """The copies that have another directory there, which may be joined with this one; and those that have
+        something else: neither this object nor an equal file."""
         merged, other = set[int](), set[int]()
         model = next(child for child, iatt in holding.items() if iatt is first)
         for child, iatt in holding.items():
             if (iatt.gfid, iatt.kind) == (first.gfid, first.kind):
                 continue
-            if iatt.is_dir and first.is_dir:
+            if iatt.is_dir and first.is_dir and competitors.isdisjoint((model, child)):
                 merged.add(child)
             elif not (iatt.is_file and first.is_file and await self._alike(model, child, holding)):
                 other.add(child)

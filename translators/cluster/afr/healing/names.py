@@ -232,6 +232,7 @@ class Names:
     async def heal(self, missing: MissingFiles | None = None) -> None:
         """First remove what is in the way at any name. Then put what is missing there: small files whole, if there is
         a batch for `missing` ones."""
+        await self._keep_chosen_trees()
         await self._for_each(self._clear, sorted(self.holders))
         if missing is not None:
             for name, child in await missing.make(self._missing_files()):
@@ -247,6 +248,15 @@ class Names:
                 self._leave(place.name, child)
             elif place.parent == self.healing.gfid:
                 self.problems.append(f"{_text(place.name)}: the directory that it moved to must be healed first")
+
+    async def _keep_chosen_trees(self) -> None:
+        """A directory that has won a conflict stays whole, though the other copy has removed the names in it."""
+        healing = self.healing
+        for decision in [each for each in self.decisions.values() if each.chosen]:
+            iatt, others = decision.iatt, set(healing.members) - decision.by
+            if iatt is not None and iatt.is_dir and not await healing.any_has(others, iatt.gfid):
+                for holder in sorted(decision.by):
+                    await forget_tree(healing, iatt.gfid, holder)
 
     def _is_lacked(self, name: bytes) -> bool:
         return not self.holders[name].keys() >= set(self.healing.members)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Collection, Mapping, Sequence
 
-from volgraph.graph import Call, Gfid, Iatt, Loc, LookedUp, Outcome, Translator, fail, wind
+from volgraph.graph import Call, Gfid, Iatt, Loc, LookedUp, Outcome, fail
 from volgraph.graph.missed import LACKED, UNKNOWN
 
 from ..changelog import Kind, Record
@@ -13,6 +13,7 @@ from ..copies import QUICK_BYTES_MAX, Inspection
 from ..on_record import is_what_it_missed, missed_at, missed_by_copies, missed_nothing_at
 from ..replica_set import ReplicaSet
 from ..verdict import Copy, standing
+from .competing import competing, lives_on
 from .inspecting import look_for_moves, none_is_good, placing_copies
 from .listing import list_directory
 from .missing_names import LACKING, owe_names
@@ -30,6 +31,8 @@ async def votes_that_count(
       except those from which the volume has removed it.
     - A blamed copy has an object that no good copy has. It counts, too, if it is blamed for other names only.
     - Else only the good copies of the directory count.
+
+    A `competing` version counts, too.
 
     If copies lack the name, no change is under way, and no copy blames them for it, then a person has changed one copy.
     This is put on record for the next heal.
@@ -49,6 +52,9 @@ async def votes_that_count(
         if others:
             there = await missed_nothing_at(afr, afr.copies.own_call(), loc.parent, loc.name, others)
             votes = votes | {child: outcomes[child] for child in there}
+    holding = {child: outcome.value.iatt for child, outcome in outcomes.items() if outcome.value is not None}
+    if not holding.keys() <= votes.keys() and any(outcome.ok for outcome in votes.values()):
+        votes = votes | {child: outcomes[child] for child in await competing(afr, loc.parent, loc.name, holding)}
     if call.pid >= 0:
         record_lacking(afr, parent, loc, outcomes, [child for child, outcome in votes.items() if outcome.ok])
     return votes
@@ -72,7 +78,7 @@ async def was_moved_by_hand(
     if len(iatts) != 1 or not absent:
         return False
     [(gfid, iatt)] = iatts.items()
-    if not iatt.is_dir and not await _lives_on(afr, gfid, absent):
+    if not iatt.is_dir and not await lives_on(afr, gfid, absent):
         return False
     in_same_directory = iatt.is_dir and not absent.isdisjoint(afr.copies.unfilled)
     if any(copy.record.pending[child][Kind.ENTRY] for copy in parent.copies.values() for child in absent):
@@ -88,7 +94,7 @@ async def was_moved_by_hand(
     if not absent:
         return False
     is_beside = (iatt.is_dir or in_same_directory) and await _stands_beside(afr, gfid, loc, absent)
-    if not is_beside and (in_same_directory or not await _lives_on(afr, gfid, absent)):
+    if not is_beside and (in_same_directory or not await lives_on(afr, gfid, absent)):
         return False
     if iatt.size > QUICK_BYTES_MAX and iatt.is_file and iatt.nlink == 1:
         if disagree(await look_surely(afr, afr.copies.own_call(), loc, None, outcomes)):  # else a client has moved it
@@ -193,7 +199,7 @@ async def _without_outdated(
         others = outcomes.keys() - there.keys()
         if missed[child].gfid != iatt.gfid:  # it may have been moved here while these were away
             others -= lacking
-        is_moved = missed[child] != LACKED and await _lives_on(afr, iatt.gfid, others)
+        is_moved = missed[child] != LACKED and await lives_on(afr, iatt.gfid, others)
         may_be_old = not _was_written_alone(afr, child, outcomes)
         if is_moved or (may_be_old and await is_what_it_missed(afr, child, iatt, missed[child])):
             del there[child], left[child]
@@ -208,12 +214,3 @@ def _was_written_alone(afr: ReplicaSet, child: int, outcomes: Mapping[int, Outco
         return False
     record = Record.read(afr.copies.keys, reply.xdata)
     return all(record.pending[other][Kind.DATA] for other in others)
-
-
-async def _lives_on(afr: ReplicaSet, gfid: Gfid, children: Collection[int]) -> bool:
-    """True if one of these children has the object at another name. Then it was moved there, and may have changed since
-    on every copy."""
-    answers = wind(
-        [afr.children[child] for child in sorted(children)], Translator.lookup, afr.copies.own_call(), Loc(gfid)
-    )
-    return any(outcome.ok for outcome in await answers.all())
