@@ -1,15 +1,10 @@
-"""What a program reads while another one replaces a table, and what is left to read of a disk that was full."""
+"""What a program reads while another one replaces a table."""
 
-import errno
-import logging
-import os
 from contextlib import closing
 
 import pytest
 
-import volgraph
 from tests.volgraph.attaching.scene import mirror
-from volgraph.command import main
 from volgraph.fsspec import VolumeFileSystem
 
 
@@ -81,42 +76,3 @@ def test_pyarrow_lists_no_part_of_a_table_that_is_moved_meanwhile(fs, monkeypatc
     else:
         with pytest.raises(FileNotFoundError):
             files()
-
-
-def test_a_program_that_keeps_a_version_beside_its_file_says_so(spec, tmp_path, caplog):
-    def alone(disk, work):
-        away = tmp_path / "ab".replace(disk, "")
-        away.rename(tmp_path / "away")
-        with volgraph.open_sync(spec) as vol:
-            work(vol)
-        (tmp_path / "away").rename(away)
-
-    with volgraph.open_sync(spec) as vol:
-        vol.write_bytes("/t", b"start")
-    alone("a", lambda vol: (vol.write_bytes("/new", b"monday"), vol.rename("/new", "/t")))
-    alone("b", lambda vol: vol.write_bytes("/t", b"tuesday"))
-    with caplog.at_level(logging.WARNING), volgraph.open_sync(spec) as vol:
-        vol._portal.call(vol.graph.top.heal)
-
-    assert "b had another version of 't': it is kept beside, as 't.conflict-b-" in caplog.text
-
-
-def test_a_part_of_a_file_is_named_when_one_copy_is_saved(spec, tmp_path, monkeypatch, capsys):
-    def full(*args):
-        raise OSError(errno.ENOSPC, "full")
-
-    with volgraph.open_sync(spec) as vol:
-        vol.write_bytes("/whole", b"whole")
-        with vol.open("/video", "wb") as file:
-            file.write(b"first")
-            with monkeypatch.context() as patch:
-                patch.setattr(vol.graph.node("b"), "writev", full)
-                file.write(b"second")
-                (tmp_path / "a").rename(tmp_path / "away")
-    capsys.readouterr()
-
-    assert main(["cp", "-r", "--copy", "b", f"{spec}:/", str(tmp_path / "saved")]) == 1
-
-    (told,) = capsys.readouterr().err.splitlines()
-    assert f"{spec}:/video: b may have only a part of this file" in told
-    assert sorted(os.listdir(tmp_path / "saved")) == ["video", "whole"]

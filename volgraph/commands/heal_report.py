@@ -188,8 +188,9 @@ def _conflict_lines(conflicts: Sequence[ConflictAt], spec: SpecWords, limit: flo
         for copy, text in about.items():
             command = spec.command("heal", "--resolve", f"source={copy}", path=path)
             yield f"    {printable(f'{copy:{widths[0]}}  {text:>{widths[1]}}').rstrip()}  {command}"
-            if not group[0].of_attributes and all(each.kind != "directory" for each in conflict.versions):
-                example = example or spec.command("cp", "--copy", copy, path=group[0].path)
+            if not group[0].of_attributes:
+                whole = ["-r"] if any(each.kind == "directory" for each in conflict.versions) else []
+                example = example or spec.command("cp", *whole, "--copy", copy, path=group[0].path)
         if len(group) > 1 and (all_names or not group[0].of_attributes):
             shown = sorted(each.path for each in group)
             yield from (printable(f"    {each}") for number, each in enumerate(shown) if number < limit)

@@ -55,7 +55,7 @@ class Mirror:
         self.touched: set[bytes] = set()
         """Those that a user has moved or linked."""
         self.report = HealReport()
-        self.was_changed_by_hand = False
+        self.was_changed_by_hand = self.was_resolved = False
         self.numbers = count()
 
     def on(self, copy: int) -> Tree:
@@ -71,8 +71,8 @@ class Mirror:
             await self.turn_to(int(paths[0]))
         elif kind == "look":
             await self._look()
-        elif kind == "kill":
-            await self._heal_until(int(paths[0]))
+        elif kind in ("kill", "resolve"):
+            await self._heal_until(int(paths[0]), Policy(source="b1") if kind == "resolve" else None)
         elif kind == "wait":
             await anyio.sleep(int(paths[0]))
         elif kind == "cut":
@@ -116,12 +116,13 @@ class Mirror:
             with suppress(OSError):
                 await self.paths.find(path)
 
-    async def _heal_until(self, changes: int) -> None:
+    async def _heal_until(self, changes: int, policy: Policy | None) -> None:
         """Both disks are back, and a heal loses them after so many changes of names."""
         await self._all_back()
+        self.was_resolved = policy is not None
         self._lose_all_after(changes, CHANGES_OF_NAMES)
         with suppress(OSError):
-            await self.afr.heal(full=self.was_changed_by_hand)
+            await self.afr.heal(full=self.was_changed_by_hand, policy=policy)
 
     async def _cut_short(self, calls: int, step: str) -> None:
         """Both disks are there, and are lost in the middle of a step: nobody knows its outcome."""
@@ -204,7 +205,7 @@ class Mirror:
         assert (await self.afr.pending()).clean
         assert self.left - self.given_up <= self.contents(0)
         came_back = (self.given_up - self.touched) & self.contents(0)
-        assert not came_back or self.report.split_brain or self.was_changed_by_hand
+        assert not came_back or self.report.split_brain or self.was_resolved or self.was_changed_by_hand
 
 
 class MirrorOfDisks(Mirror):
@@ -308,8 +309,10 @@ def test_a_new_folder_at_the_name_of_a_moved_one_is_kept_beside() -> None:
 
 @pytest.mark.parametrize("replaced", ["rmtree q; mkdir q; write q/all", "mkdir s; write s/all; rmtree q; rename s q"])
 def test_what_was_added_to_a_folder_that_was_replaced_is_kept_beside_and_the_rest_stays_away(replaced: str) -> None:
-    tree = after(f"only 0; {replaced}; only 1; write q/3").on(1)
+    mirror = after(f"only 0; {replaced}; only 1; write q/3")
+    tree = mirror.on(1)
 
+    assert [conflict.name for item in mirror.report.split_brain for conflict in item.conflicts] == [b"q"]
     assert sorted(path for path in tree if path.startswith("q") and tree[path]) == [
         "q.conflict-b1-2026-01-01/3",
         "q/all",
@@ -330,6 +333,17 @@ def test_a_folder_that_each_disk_has_replaced_is_not_joined(replaced: str) -> No
     assert sorted(path for path in tree if path.startswith("q") and tree[path]) == [
         "q.conflict-b1-2026-01-01/y",
         "q/x",
+    ]
+
+
+@pytest.mark.parametrize("copies", [2, 3])
+@pytest.mark.parametrize("changes", range(12))
+def test_a_folder_that_wins_a_conflict_stays_whole_though_the_heal_is_killed(changes: int, copies: int) -> None:
+    history = f"only 0; rmtree p; mkdir p; write p/all; only 1; write p/r/3; resolve {changes}"
+    tree = run(lambda: play(history, winner=1, copies=copies), 1).value.on(0)
+
+    assert sorted(path for path in tree if path.startswith("p/") and tree[path]) == [
+        f"p/{name}" for name in ("1", "2", "r/1", "r/2", "r/3")
     ]
 
 

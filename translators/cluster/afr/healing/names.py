@@ -255,8 +255,7 @@ class Names:
         for decision in [each for each in self.decisions.values() if each.chosen]:
             iatt, others = decision.iatt, set(healing.members) - decision.by
             if iatt is not None and iatt.is_dir and not await healing.any_has(others, iatt.gfid):
-                for holder in sorted(decision.by):
-                    await forget_tree(healing, iatt.gfid, holder)
+                await forget_tree(healing, iatt.gfid, decision.by)
 
     def _is_lacked(self, name: bytes) -> bool:
         return not self.holders[name].keys() >= set(self.healing.members)
@@ -440,7 +439,7 @@ class Names:
         for holder in sorted(holders) if not is_kept_version(name) else ():
             is_new_name = not self.judge.outdated(name, holder) and await self.judge.moved_at(holder, gfid)
             if is_new_name and not await self.healing.has(child, gfid):
-                await forget_tree(self.healing, gfid, holder)
+                await forget_tree(self.healing, gfid, [holder])
 
     async def _made_own_file(self, name: bytes, iatt: Iatt, holders: frozenset[int]) -> Decision:
         """Give the file at this name a gfid of its own. One copy has the same gfid at another name only, because a

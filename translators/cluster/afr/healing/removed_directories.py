@@ -29,19 +29,20 @@ async def forget_removed_directories(healing: Healing, names: OnRecord, copies: 
             await forget(healing.afr, healing.call, gfid, [child], copies)
 
 
-async def forget_tree(healing: Healing, gfid: Gfid, child: int) -> None:
-    """Delete what is on record of one copy in a directory, and in those that stood below it. The lower ones come first:
-    if the heal is killed, the next one still finds them."""
+async def forget_tree(healing: Healing, gfid: Gfid, holders: Collection[int]) -> None:
+    """Delete what is on record of the `holders` of a directory, in it and in those that stood below it. The lower ones
+    come first: if the heal is killed, the next one still finds them."""
+    others = set(healing.members).difference(holders)
     found = {gfid: None}
     todo = [gfid]
     while todo:
         missed = await missed_by_copies(healing.afr, healing.call, todo.pop())
-        below = [each for each, _ in _directories(missed, [child]) if each not in found]
-        below = [each for each in below if not await healing.any_has(set(healing.members) - {child}, each)]
+        below = [each for each, _ in _directories(missed, holders) if each not in found]
+        below = [each for each in dict.fromkeys(below) if not await healing.any_has(others, each)]
         found |= dict.fromkeys(below)
         todo += below
     for each in reversed(found):
-        await forget(healing.afr, healing.call, each, [child], set(healing.members) - {child})
+        await forget(healing.afr, healing.call, each, sorted(holders), healing.members)
 
 
 def _directories(names: OnRecord, copies: Collection[int]) -> list[tuple[Gfid, int]]:

@@ -1,0 +1,188 @@
+"""A mirror is used with each of its disks alone. What was replaced on one and changed on the other is a conflict.
+Nobody reads the version that may be the old one, and a person gets either of them whole."""
+
+import errno
+import logging
+import shlex
+from contextlib import contextmanager
+
+import pytest
+
+import volgraph
+from tests.volgraph.attaching.scene import mirror
+from volgraph.command import main
+from volgraph.graph import ROOT_GFID, Call, Loc
+
+
+@pytest.fixture
+def spec(tmp_path):
+    spec = mirror(tmp_path)
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/file", b"start")
+        vol.makedirs("/table/part")
+        vol.write_bytes("/table/part/0", b"start")
+        vol.write_bytes("/table/1", b"start")
+    return spec
+
+
+@pytest.fixture
+def alone(spec, tmp_path):
+    @contextmanager
+    def opened(disk):
+        other = tmp_path / "ab".replace(disk, "")
+        other.rename(tmp_path / "away")
+        with volgraph.open_sync(spec) as vol:
+            yield vol
+        (tmp_path / "away").rename(other)
+
+    return opened
+
+
+def held(path):
+    if path.is_file():
+        return path.read_bytes()
+    return {str(each.relative_to(path)): each.read_bytes() for each in path.rglob("*") if each.is_file()}
+
+
+def replace_file(vol, day):
+    vol.write_bytes("/new", day)
+    vol.rename("/new", "/file")
+
+
+def write_file(vol, day):
+    vol.write_bytes("/file", day)
+
+
+def replace_table(vol, day):
+    vol.rmtree("/table")
+    vol.mkdir("/table")
+    vol.write_bytes("/table/all", day)
+
+
+def write_part(vol, day):
+    vol.write_bytes("/table/part/0", day)
+
+
+def add_part(vol, day):
+    vol.write_bytes("/table/part/2", day)
+
+
+HISTORIES = [
+    ("file", replace_file, write_file),
+    ("table", replace_table, write_part),
+    ("table", replace_table, add_part),
+    ("table", replace_table, replace_table),
+]
+
+
+@pytest.mark.parametrize("winner", "ab")
+@pytest.mark.parametrize("other_names", [False, True], ids=["only this", "other names too"])
+@pytest.mark.parametrize(("name", "on_a", "on_b"), HISTORIES)
+def test_a_person_decides_and_gets_the_whole_version(
+    spec, alone, tmp_path, capsys, name, on_a, on_b, other_names, winner
+):
+    with alone("a") as vol:
+        on_a(vol, b"monday")
+    with alone("b") as vol:
+        on_b(vol, b"tuesday")
+        if other_names:
+            vol.write_bytes("/other", b"other")
+    versions = {disk: held(tmp_path / disk / name) for disk in "ab"}
+    capsys.readouterr()
+
+    assert main(["heal", "--info", spec]) == 1
+    told = capsys.readouterr().out
+    assert f"conflict     /{name} " in told
+    with volgraph.open_sync(spec) as vol:
+        assert name in vol.listdir("/")
+        with pytest.raises(OSError, match="the copies differ") as refused:
+            vol.stat(f"/{name}")
+    assert refused.value.errno == errno.EIO
+    assert (main(["heal", spec]), main(["heal", spec]), main(["status", "--check", spec])) == (1, 1, 1)
+    assert {disk: held(tmp_path / disk / name) for disk in "ab"} == versions
+
+    *to_read, _ = shlex.split(told.partition("To read a version first: volgraph ")[2].splitlines()[0])
+    assert main([*to_read, str(tmp_path / "read")]) == 0
+    assert held(tmp_path / "read") == versions["a"]
+
+    assert main(["heal", "--resolve", f"source={winner}", f"{spec}:/{name}"]) == 0
+    assert main(["heal", spec]) == 0
+    lost = b"tuesday" if winner == "a" else b"monday"
+    for disk in "ab":
+        assert held(tmp_path / disk / name) == versions[winner]
+        (beside,) = map(held, (tmp_path / disk).glob(f"{name}.conflict-*"))
+        assert lost == beside or lost in beside.values()
+
+
+def test_the_newest_file_is_chosen_though_the_other_one_has_replaced_it(spec, alone, tmp_path):
+    with alone("a") as vol:
+        replace_file(vol, b"monday")
+        vol.utime("/file", (1e9, 1e9))
+    with alone("b") as vol:
+        write_file(vol, b"tuesday")
+
+    assert main(["heal", "--resolve", "newest", "--discard", f"{spec}:/file"]) == 0
+
+    assert [held(each) for disk in "ab" for each in (tmp_path / disk).glob("file*")] == [b"tuesday"] * 2
+
+
+@pytest.mark.parametrize(
+    ("name", "changed", "now"), [("file", "/file", "/old"), ("table", "/table/part/0", "/old/part/0")]
+)
+def test_a_change_follows_what_was_only_moved_away(spec, alone, name, changed, now):
+    with alone("a") as vol:
+        vol.rename(f"/{name}", "/old")
+        vol.write_bytes(f"/{name}", b"monday")
+    with alone("b") as vol:
+        vol.write_bytes(changed, b"tuesday")
+
+    with volgraph.open_sync(spec) as vol:
+        assert vol.read_bytes(f"/{name}") == b"monday"
+    assert main(["heal", spec]) == 0
+    with volgraph.open_sync(spec) as vol:
+        assert (vol.read_bytes(f"/{name}"), vol.read_bytes(now)) == (b"monday", b"tuesday")
+
+
+def test_a_change_elsewhere_is_no_conflict(spec, alone, tmp_path):
+    with alone("a") as vol:
+        replace_table(vol, b"monday")
+    with alone("b") as vol:
+        write_file(vol, b"tuesday")
+
+    assert main(["cp", "-r", f"{spec}:/table", str(tmp_path / "read")]) == main(["heal", spec]) == 0
+
+    assert held(tmp_path / "read") == held(tmp_path / "b" / "table") == {"all": b"monday"}
+
+
+def test_the_old_tree_of_a_disk_that_was_only_away_is_not_read_by_a_lookup(spec, alone, tmp_path, monkeypatch):
+    with alone("a") as vol:
+        old = vol._portal.call(vol.graph.top.lookup, Call(), Loc(parent=ROOT_GFID, name=b"table")).iatt.gfid
+        replace_table(vol, b"monday")
+    (tmp_path / "quiet.vol").write_text(
+        (tmp_path / spec).read_text().replace("  subvolumes", "  option self-heal-daemon off\n  subvolumes")
+    )
+
+    with volgraph.open_sync(tmp_path / "quiet.vol") as vol:
+        listed, readdirp = [], vol.graph.node("b").readdirp
+
+        def watched(call, fd, *more):
+            listed.append(fd.gfid)
+            return readdirp(call, fd, *more)
+
+        monkeypatch.setattr(vol.graph.node("b"), "readdirp", watched)
+        assert vol.read_bytes("/table/all") == b"monday"
+        assert old not in listed
+        vol._portal.call(vol.graph.top.heal)
+        assert old in listed
+
+
+def test_an_edit_of_the_disk_itself_is_kept_beside_and_the_program_says_so(spec, alone, tmp_path, caplog):
+    with alone("a") as vol:
+        replace_file(vol, b"monday")
+    (tmp_path / "b" / "file").write_bytes(b"by hand")
+
+    with caplog.at_level(logging.WARNING), volgraph.open_sync(spec) as vol:
+        vol._portal.call(vol.graph.top.heal)
+        assert vol.read_bytes("/file") == b"monday"
+
+    assert "b had another version of 'file': it is kept beside, as 'file.conflict-b-" in caplog.text
