@@ -17,7 +17,7 @@ from tests.translators.cluster.bench import Bench, Switch, afr_of, healed, opene
 from tests.translators.cluster.identity_bench import disks, mirror
 from tests.translators.storage.memory_stores import copied
 from volgraph import Seams
-from volgraph.graph import ROOT_GFID, Buffer, Call, Fd, Graph, Loc, State, fail
+from volgraph.graph import ROOT_GFID, Buffer, Call, Fd, Graph, Loc, NewAttributes, State, fail
 from volgraph.graph.disk import Disk
 from volgraph.graph.pool import Pool
 from volgraph.translators.cluster.afr import Afr
@@ -310,7 +310,7 @@ async def test_an_open_file_takes_no_change_where_only_a_part_of_it_is_in_reach(
 
 @pytest.mark.parametrize("replaces", [False, True])
 async def test_a_file_of_which_only_a_part_is_in_reach_can_be_removed_and_replaced(replaces: bool) -> None:
-    """Its caller has not seen the whole version, so that one is kept."""
+    """Its caller has not seen the whole version, so that one is kept. With a replacement, a person decides."""
     async with mirror(disks(2)) as bench:
         bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"whole")
@@ -321,10 +321,53 @@ async def test_a_file_of_which_only_a_part_is_in_reach_can_be_removed_and_replac
                 await bench.rename("g", "f")
             else:
                 await bench.unlink("f")
-        await healed(bench)
+        assert bool((await afr_of(bench).heal()).split_brain) == replaces
+        assert (await afr_of(bench).heal(policy=Policy(source="b1"))).clean
         there = await readable(bench)
         assert sorted(there.values()) == ([b"saved again", b"whole"] if replaces else [b"whole"])
         assert there["f"] == (b"saved again" if replaces else b"whole")
+
+
+async def part_on_a_full_disk(bench: Bench, takes: bytes, by_hand: bytes = b"") -> None:
+    """The second disk takes a part of an append and a new time, and then has no room."""
+    await bench.write("f", b"old")
+    fd, brick = Fd((await bench.find("f")).gfid, os.O_RDWR), bench.bricks[1]
+
+    def full(fop: str, args: tuple[Any, ...]) -> OSError | None:
+        if fop != "writev":
+            return None
+        brick.writev(Call(), fd, takes + by_hand, 3)
+        brick.setattr(Call(), Loc(fd.gfid), NewAttributes(mtime_ns=2 * 10**18))
+        return fail(errno.ENOSPC)
+
+    bench.switches[1].refuse = full
+    await bench.top.open(bench.call, Loc(fd.gfid), os.O_RDWR, fd)
+    await bench.top.writev(bench.call, fd, b" and new", 3)
+    await bench.top.flush(bench.call, fd)
+    bench.top.release(fd)
+    bench.switches[1].refuse = lambda fop, args: None
+
+
+@pytest.mark.parametrize("takes", [b"", b" and"])
+@pytest.mark.parametrize("then", ["removed", "replaced", "written"])
+async def test_the_part_that_a_full_disk_has_taken_does_not_come_back(then: str, takes: bytes) -> None:
+    async with mirror(disks(2)) as bench:
+        await part_on_a_full_disk(bench, takes)
+        with bench.without(1):
+            await bench.write("f" if then == "written" else "g", b"another")
+            if then != "written":
+                await (bench.unlink("f") if then == "removed" else bench.rename("g", "f"))
+        await healed(bench)
+        assert await readable(bench) == {"g" if then == "removed" else "f": b"another"}
+
+
+async def test_what_a_person_has_added_on_a_full_disk_is_kept() -> None:
+    async with mirror(disks(2)) as bench:
+        await part_on_a_full_disk(bench, b"", by_hand=b" and more than the volume has written")
+        with bench.without(1):
+            await bench.write("f", b"another")
+        await healed(bench)
+        assert sorted((await readable(bench)).values()) == [b"another", b"old and more than the volume has written"]
 
 
 # --- beside other healers and other copies ---------------------------------------------------------------------------

@@ -135,6 +135,7 @@ class Change(Generic[R]):
                 return
         if behind := self.behind & transaction.live:
             outcomes |= yield from self.done_behind(outcomes, sorted(behind))
+        yield from self.look_before_verdict(outcomes)
         yield from self._judge(outcomes)
 
     def done_behind(self, outcomes: Outcomes, behind: Sequence[int]) -> Phases[Outcomes]:
@@ -144,6 +145,10 @@ class Change(Generic[R]):
         call = self.transaction.owned(self.call, self.asks)
         nodes = [self.transaction.afr.children[child] for child in behind]
         return (yield Phase("op", lambda: wind(nodes, self.fop, call, *self.args)))
+
+    def look_before_verdict(self, outcomes: Outcomes) -> Phases[None]:
+        """Not all children did the same. Subclasses ask them what `note_missed` needs to know."""
+        yield from ()
 
     def conclude(self) -> None:
         """The last phase is done."""

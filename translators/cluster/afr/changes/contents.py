@@ -5,7 +5,8 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import attrs
@@ -14,7 +15,7 @@ from volgraph.graph import Buffer, Call, Fd, Gfid, Iatt, Loc, Translator, Writte
 from volgraph.graph.errors import CopiesDiffer
 from volgraph.graph.keys import APPEND_KEY
 from volgraph.graph.lazy_attrs import define
-from volgraph.graph.missed import UNKNOWN, Stood
+from volgraph.graph.missed import UNKNOWN, Stood, copy_tag
 
 from ..changelog import Kind
 from ..locks.application_locks import ApplicationLocks
@@ -27,6 +28,7 @@ from .change import Change
 from .one_message import may_lock_and_mark
 from .open_transaction import Claim, OpenTransaction
 from .open_transactions import OpenTransactions
+from .phases import Outcomes, Phases
 from .unlocked import may_put_off_lock
 
 R = TypeVar("R")
@@ -59,6 +61,17 @@ class ContentChange(Change[R]):
 
     end: int | None = None
     syncs: bool = False
+    _on_full_disks: Mapping[int, Iatt] | None = None
+    """The file on the copies that had no room for this change."""
+
+    def look_before_verdict(self, outcomes: Outcomes) -> Phases[None]:
+        """A full disk may have taken a part of the change, or only a new time. So it is asked what it holds now.
+        Otherwise that would look like the work of a person, and come back after the file was removed."""
+        transaction = self.transaction
+        if full := _without_room(outcomes) - transaction.blamed:
+            ask = partial(transaction.ask_for_attributes, target=transaction.marked[0])
+            told = yield transaction.phase("look", full, ask)
+            self._on_full_disks = {child: each.value.iatt for child, each in told.items() if each.value is not None}
 
     def conclude(self) -> None:
         """Remember the new size of the file, and whether bytes are to be fsynced before the post-op."""
@@ -78,7 +91,12 @@ class ContentChange(Change[R]):
         stood = UNKNOWN if before is None or only_suspects else Stood.of(before)
         after: Iatt | None = getattr(self.any_reply, "post", None)
         changed = stood if after is None or stood == UNKNOWN else stood.or_changed_to(after)
-        self.note(self.transaction.gfids[0], b"", stood, dict.fromkeys(self._tags_of_unknown(), changed))
+        told = dict.fromkeys(self._tags_of_unknown(), changed)
+        for child, iatt in (self._on_full_disks or {}).items():
+            # A size that the change cannot have led to is the work of a person.
+            if stood != UNKNOWN and after is not None and stood.size <= iatt.size <= after.size:
+                told[copy_tag(self.transaction.afr.copies.keys.pending[child])] = Stood.of(iatt)
+        self.note(self.transaction.gfids[0], b"", stood, told)
 
     def _appended(self) -> bool:
         """Did the bytes go behind the old end of the file? Such bytes need no fsync: a copy that loses them is shorter
@@ -90,6 +108,13 @@ class ContentChange(Change[R]):
         if self.call.asked(APPEND_KEY) is None:
             reply.xdata = {key: told[key] for key in told if key != APPEND_KEY} if len(told) > 1 else {}
         return bool(answer)
+
+
+def _without_room(outcomes: Outcomes) -> set[int]:
+    """The children that had no room for a change which another one has made. A disk writes short when it is full."""
+    counts = {child: getattr(outcome.value, "count", 0) for child, outcome in outcomes.items() if outcome.ok}
+    refusing = {child for child, outcome in outcomes.items() if outcome.errno in (errno.ENOSPC, errno.EDQUOT)}
+    return refusing | {child for child, count in counts.items() if count < max(counts.values())} if counts else set()
 
 
 class ContentChanges:

@@ -310,7 +310,8 @@ class Transaction:
         absent, self._not_found = self._not_found, {}
         for target in {target.gfid: target for target in absent.values()}.values():
             asked = self.live | {child for child in absent if absent[child].gfid == target.gfid}
-            outcomes = yield self.phase("look", asked & self.afr.copies.up, partial(self._ask_for, target=target))
+            ask = partial(self.ask_for_attributes, target=target)
+            outcomes = yield self.phase("look", asked & self.afr.copies.up, ask)
             late |= {child for child, outcome in outcomes.items() if outcome.ok and child not in self.live}
             self._drop_stale({child: outcome for child, outcome in outcomes.items() if child in self.live})
         if not late or not self._may_go_on():
@@ -320,7 +321,7 @@ class Transaction:
         self.failures.clear()
         return True
 
-    def _ask_for(self, to: Answers[Any], children: Sequence[Translator], target: Loc | Fd) -> None:
+    def ask_for_attributes(self, to: Answers[Any], children: Sequence[Translator], target: Loc | Fd) -> None:
         if isinstance(target, Fd):
             to.wind(children, Translator.fstat, self.call, target)
         else:
