@@ -91,7 +91,8 @@ def mirror(path, **children):
 
 def served(path, *servers):
     options = [{"remote-host": "127.0.0.1", "remote-port": each.port, "remote-subvolume": "brick"} for each in servers]
-    return mirror(path, a=volume("a", "protocol/client", options[0]), b=volume("b", "protocol/client", options[1]))
+    named = zip("abc", options, strict=False)
+    return mirror(path, **{name: volume(name, "protocol/client", each) for name, each in named})
 
 
 def test_every_exported_name_is_there_and_takes_its_arguments(released):
@@ -179,3 +180,21 @@ def test_a_server_that_was_away_is_healed_whichever_side_is_of_the_first_release
     assert ("first release" in (tmp_path / "b.log").read_text()) == ("client" in old)
     wanted = {"moved" if name == "empty" else name: contents for name, contents in (FILES | changed).items()}
     assert files_in(tmp_path / "a" / "t") == files_in(tmp_path / "b" / "t") == wanted
+
+
+@pytest.mark.parametrize("name", ["b", "c"], ids=["replaced", "added"])
+def test_a_person_who_accepts_a_new_server_is_told_what_an_old_one_cannot_guard(released, tmp_path, name):
+    with our_server(tmp_path, "a", checkout=released) as a, our_server(tmp_path, "b") as b:
+        command(ROOT, "cp", "-r", tree(tmp_path / "first" / "t"), f"{served(tmp_path / 'm.vol', a, b)}:/")
+        with our_server(tmp_path, "new") as new:
+            told, servers = [], {"a": a, "b": b, name: new}
+            command(ROOT, "heal", "--accept", name, served(tmp_path / "m.vol", *servers.values()), log=told)
+
+    assert "a is served by the first release of volgraph: it cannot tell whether a program has the old spec" in told[0]
+    assert "b is served" not in told[0]
+    assert files_in(tmp_path / "new" / "t") == FILES
+
+
+def test_the_version_tells_the_releases_apart(released):
+    assert 'version = "0.1.0"' in (released / "pyproject.toml").read_text()
+    assert command(ROOT, "--version").split() > ["volgraph", "0.1.0"]

@@ -1,5 +1,6 @@
 """What the commands tell a person whose disks were not mounted, or are swapped. No advice gives up files."""
 
+import errno
 import io
 import os
 import re
@@ -19,6 +20,8 @@ from tests.translators.storage.ordinary_user import USER, in_a_process_of_its_ow
 from volgraph.command import main
 from volgraph.commands import heal
 from volgraph.commands.summaries import ByFolder
+from volgraph.graph import fail
+from volgraph.translators import Afr
 
 Run = Callable[..., tuple[int, str, str]]
 
@@ -96,6 +99,17 @@ def test_swapped_disks(run: Run, tmp_path: Path) -> None:
     assert swap in run("ls", "m.vol")[2]
     assert swap in run("heal", "--accept", "a", "m.vol")[2]
     assert "heal --accept" not in run("ls", "m.vol")[2]
+
+
+def test_a_copy_that_goes_while_it_is_accepted(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def goes(*args: object) -> None:
+        raise fail(errno.ENOTCONN, "b")
+
+    assert run("mkdir", "m.vol:/d")[0] == 0
+    monkeypatch.setattr(Afr, "accept", goes)
+
+    told = "volgraph: b: it cannot be reached now (when it is back, type this command again)\n"
+    assert run("heal", "--accept", "b", "m.vol") == (1, "", told)
 
 
 def test_a_copy_whose_filling_is_interrupted(run: Run, tmp_path: Path) -> None:

@@ -24,6 +24,9 @@ class Watching(Translator):
     room = 100
     most = 0
     writing = frozenset()
+    cannot_close = frozenset()
+    """Contents for which there is no room at first, as is told only when the file is closed."""
+    full = frozenset()
 
     def writev(self, call, fd, data, offset, flags=0):
         self.writing |= {fd}
@@ -32,10 +35,15 @@ class Watching(Translator):
             raise fail(errno.EIO)
         if len(self.writing) > self.room:
             raise fail(errno.ENOSPC)
+        if bytes(data) in self.cannot_close:
+            self.cannot_close -= {bytes(data)}
+            self.full |= {fd}
         return self.child.writev(call, fd, data, offset, flags)
 
     def flush(self, call, fd):
         self.writing -= {fd}
+        if fd in self.full:
+            raise fail(errno.ENOSPC)
         return self.child.flush(call, fd)
 
 
@@ -109,6 +117,17 @@ def test_a_cancelled_copy_leaves_only_whole_files(tree, seconds):
             with anyio.move_on_after(seconds + 0.25):
                 await vol.copy_in(tree, "/tree")
             assert (await copied(vol)).items() < FILES.items()
+
+    testing.run(main, seed=0)
+
+
+def test_the_bytes_of_a_file_that_is_copied_again_count_once(tree):
+    async def main():
+        async with far() as (vol, brick):
+            brick.cannot_close, told = set(FILES.values()), []
+            count = await vol.copy_in(tree, "/tree", progress=lambda path, size: told.append(size))
+            assert (await copied(vol), brick.cannot_close) == (FILES, set())
+            assert count.bytes == sum(told) == sum(map(len, FILES.values()))
 
     testing.run(main, seed=0)
 

@@ -264,6 +264,8 @@ async def _accepted(
         except OSError as error:
             if error.errno == errno.ENOTCONN and "--forget" in str(error) and (known := await latest(graph)):
                 error.filename = f"{error.filename}; {known}"
+            elif error.errno == errno.ENOTCONN and not re.search("cannot be filled|can be accepted", str(error)):
+                error.add_note("when it is back, type this command again")  # it went in the middle
             anyway = words.command("heal", "--accept", args.accept, "--anyway")
             if error.errno == errno.ENODATA and ONLY_FORMER_DISK in str(error):
                 error.add_note(f"Bring that disk back. Only if it is lost for good, or was restored: {anyway}")

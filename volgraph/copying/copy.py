@@ -16,6 +16,7 @@ from __future__ import annotations
 import errno
 import os
 import stat as mode_bits
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 
@@ -116,6 +117,9 @@ class Copy:
     _bricks: frozenset[Identity] = field(init=False, default=frozenset())
     _goal: int = field(init=False, default=0)
     """The inode number of the directory that takes the copy of a tree."""
+    _unsure_bytes: Counter[str] = field(init=False, factory=Counter)
+    """By path, what is copied of the files that go side by side. It counts when a file is whole: else it is copied
+    again."""
     _reported_bytes: int = field(init=False, default=0)
     """`count.bytes` at the last call of `progress`."""
 
@@ -173,7 +177,10 @@ class Copy:
             alone.append(attrs.evolve(item, only_new=False))
         else:
             self.count.files += 1
+            self.count.bytes += self._unsure_bytes[item.there]
             self._report_progress(item)
+        finally:
+            del self._unsure_bytes[item.there]
 
     async def _finish(self, item: _Item) -> None:
         """Give a directory its attributes. If its xattrs cannot be read, the copy still gets mode and times."""
@@ -385,8 +392,11 @@ class Copy:
                 break
             await writer.write(data, offset)
             offset += len(data)
+            if item.only_new:
+                self._unsure_bytes[item.there] += len(data)
+                continue
             self.count.bytes += len(data)
-            if self.count.bytes - self._reported_bytes >= PROGRESS_BYTES and not item.only_new:
+            if self.count.bytes - self._reported_bytes >= PROGRESS_BYTES:
                 self._report_progress(item)
         return offset
 

@@ -29,7 +29,7 @@ from .foreign import ForeignDisk, foreign
 from .identities import NO_ID, REPLACED, Identity, agreeing, is_on_no_list, was_forgotten
 from .known_children import KnownChildren
 from .left_out import packed as packed_keys
-from .new_copies import require_known_to_all
+from .new_copies import require_known_to_all, warn_of_first_release
 from .next_step import swap
 from .older_disks import OlderDisk, last_use
 from .predecessors import packed
@@ -90,6 +90,9 @@ async def _require_acceptable(
         await require_known_to_all(afr, others, child)
     elif child in known.kept_out:
         await require_used_by_none(afr, child)
+    else:
+        return
+    warn_of_first_release(afr, others)
 
 
 async def _take_in(afr: ReplicaSet, known: KnownChildren, child: int, others: frozenset[int]) -> None:

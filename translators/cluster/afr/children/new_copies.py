@@ -40,9 +40,6 @@ async def require_known_to_all(afr: ReplicaSet, others: Collection[int], new: in
         count = await _number(afr, node, _question(afr, new))
         if count is None:  # an older server
             count = await _number(afr, node, CLIENTS_KEY)
-        if any(FIRST_RELEASE in getattr(each, "health", "") for each in children_first(node)):
-            unseen = f"it cannot tell whether a program has a spec without {name}. End all such, then: heal --verify"
-            log.warning("%s: %s is %s: %s", afr.name, node.name, FIRST_RELEASE, unseen)
         if count:  # None: a local disk has one program at a time, and the others go through it
             programs = "another program uses" if count == 1 else f"{count} other programs use"
             raise fail(
@@ -50,6 +47,14 @@ async def require_known_to_all(afr: ReplicaSet, others: Collection[int], new: in
                 f"{programs} {node.name} and may not know {name}: end all programs that were started with a spec "
                 f"without {name}, on all machines, and type this again",
             )
+
+
+def warn_of_first_release(afr: ReplicaSet, others: Collection[int]) -> None:
+    """Before a copy is added or replaced: such servers do not know the specs of their clients."""
+    unseen = "it cannot tell whether a program has the old spec. End all such, then: heal --verify"
+    for node in (afr.children[number] for number in sorted(others)):
+        if any(FIRST_RELEASE in getattr(each, "health", "") for each in children_first(node)):
+            log.warning("%s: %s is %s: %s", afr.name, node.name, FIRST_RELEASE, unseen)
 
 
 async def require_known_to_none(afr: ReplicaSet, others: Collection[int], copy: int) -> None:
