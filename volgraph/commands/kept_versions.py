@@ -7,8 +7,10 @@ import argparse
 import os
 import stat
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from volgraph.graph.errors import CopiesDiffer
 from volgraph.volspec.errors import printable
 
 from ..directories import stat_result
@@ -135,10 +137,11 @@ async def _below(volume: Volume, path: str) -> Sequence[tuple[str, os.stat_resul
     is_directory = stat.S_ISDIR(st.st_mode)
     found, todo = [], [path if is_directory else os.path.dirname(path)]
     while todo:
-        async for entry in volume.scandir(todo.pop()):
-            if is_kept_version(os.fsencode(entry.name)):
-                if is_directory or _file_of(entry.path) == path:
-                    found.append((entry.path, stat_result(entry.iatt)))
-            elif is_directory and entry.is_dir():
-                todo.append(entry.path)
+        with suppress(CopiesDiffer):  # no version in a directory counts before a person has decided about it
+            async for entry in volume.scandir(todo.pop()):
+                if is_kept_version(os.fsencode(entry.name)):
+                    if is_directory or _file_of(entry.path) == path:
+                        found.append((entry.path, stat_result(entry.iatt)))
+                elif is_directory and entry.is_dir():
+                    todo.append(entry.path)
     return sorted(found, key=lambda each: each[0])

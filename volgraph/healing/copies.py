@@ -13,7 +13,20 @@ from contextlib import suppress
 
 import anyio.lowlevel
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Graph, Iatt, Loc, State, Translator, copies_below, fail
+from volgraph.graph import (
+    NULL_GFID,
+    ROOT_GFID,
+    ROOT_LOC,
+    Call,
+    Gfid,
+    Graph,
+    Iatt,
+    Loc,
+    State,
+    Translator,
+    copies_below,
+    fail,
+)
 
 from ..errors import StrPath
 from ..paths import as_bytes, components
@@ -40,15 +53,21 @@ async def paths_of(graph: Graph, wanted: Collection[Gfid]) -> dict[Gfid, bytes]:
 
 async def require_path(graph: Graph, path: StrPath) -> None:
     """ENOENT: no copy has anything at this path."""
+    await gfid_on_a_copy(graph, path)
+
+
+async def gfid_on_a_copy(graph: Graph, path: StrPath) -> Gfid:
+    """What the first copy that has this path has there. `NULL_GFID`: a person has put it on the disk. ENOENT."""
     for copy in copies_below(graph.top):
         gfid = ROOT_GFID
         try:
             for name in components(as_bytes(path)):
                 gfid = (await copy.lookup(Call(), Loc(parent=gfid, name=name))).iatt.gfid
         except OSError as error:
-            if error.errno != errno.ENODATA:  # ENODATA: a file without a gfid, which a person put on the disk
-                continue
-        return
+            if error.errno == errno.ENODATA:
+                return NULL_GFID
+        else:
+            return gfid
     raise fail(errno.ENOENT)
 
 

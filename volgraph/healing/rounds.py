@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import anyio
 
-from volgraph.graph import ROOT_GFID, Call, Gfid, Graph, Loc, State, Translator, fan_out
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Graph, Loc, State, Translator, fan_out
 from volgraph.graph.lazy_attrs import define, field
 
 from .. import directories
 from ..errors import StrPath
 from ..paths import Paths, as_bytes, components
 from ..volume_attributes import VolumeAttributes
-from .copies import objects_below
+from .copies import gfid_on_a_copy, objects_below
 from .mirrored_pools import make_way_for_copies
 from .reports import explained, mirrors_up, with_paths, without_waiting_for_decisions
 
@@ -73,19 +73,34 @@ async def _heal(
     progress: Progress | None,
     rate: float,
 ) -> HealReport:
+    from volgraph.translators.cluster.afr.healing.report import MOVED_ELSEWHERE
+
     await volume._caller.look_for_disks()
-    rounds = Rounds(volume.graph, await _goals(volume, path), decided, progress, rate)
+    rounds = Rounds(volume.graph, await _goals(volume, path, bool(decided)), decided, progress, rate)
     if decided and not verify:
         await rounds.list_conflicts()
     lacking = await make_way_for_copies(volume.graph, verify) if None in rounds.names else []
     with rounds.hearing_others():
         report = await rounds.run(verify or bool(lacking))
+        if decided and None not in rounds.names and any(MOVED_ELSEWHERE in item.reason for item in report.pending):
+            await _put_in_place(rounds, report)
     for pool in lacking if report.clean else ():
         await pool.look_over()
     await _let_unify_heal(volume)
     if report.clean and volume.graph.top.state is State.DOWN:  # nothing was healed, as no mirror is up
         await volume.stat("/")
     return without_waiting_for_decisions(await with_paths(volume.graph, report))
+
+
+async def _put_in_place(rounds: Rounds, report: HealReport) -> None:
+    """A decision has undone a move. Only a heal of everything gives the object its place; until then no path leads to
+    it. Conflicts elsewhere are not this caller's."""
+    rest = await Rounds(rounds.graph, [(None, b"")], {}, rounds.progress, rounds.rate).run(False)
+    _keep_name_changes(report, rest)
+    waiting = {item.gfid for item in report.pending}
+    report.healed += rest.healed
+    report.pending = [item for item in rest.pending if item.gfid in waiting]
+    report.failed += [item for item in rest.failed if item.gfid in waiting]
 
 
 @define
@@ -209,10 +224,11 @@ def _keep_name_changes(before: HealReport, now: HealReport) -> None:
             new.removed, new.came_back = old.removed + new.removed, old.came_back + new.came_back
 
 
-async def _goals(volume: VolumeAttributes, path: StrPath) -> list[Goal]:
+async def _goals(volume: VolumeAttributes, path: StrPath, decides: bool) -> list[Goal]:
     """The object at a path, and everything below it.
 
     If the copies have different objects at this name, a lookup is EIO. Then the goal is the directory, with this name.
+    `decides`: a person decides a conflict. The volume may not show its path, as it waits for another decision.
     """
     if not components(as_bytes(path)):
         return [(None, b"")]
@@ -222,11 +238,22 @@ async def _goals(volume: VolumeAttributes, path: StrPath) -> list[Goal]:
         above, name = os.path.split(os.fsencode(path).rstrip(b"/"))
         if error.errno not in (errno.EIO, errno.ENOENT) or not name:
             raise
+        if decides and error.errno == errno.ENOENT and (goal := await _hidden_goal(volume.graph, above, name)):
+            return [goal]
         place = Loc(parent=(await volume._find(above or b"/", follow=True)).gfid, name=name)
         if error.errno == errno.ENOENT and not await _is_in_conflict(volume.graph, place):
             raise
         return [(place.parent, name)]
     return [(gfid, b"") for gfid in await objects_below(volume.graph, iatt)]
+
+
+async def _hidden_goal(graph: Graph, above: bytes, name: bytes) -> Goal | None:
+    """The goal at a path that only a copy has: the other one has moved it into a directory that is in conflict."""
+    with suppress(FileNotFoundError):
+        parent, gfid = [await gfid_on_a_copy(graph, path) for path in (above, os.path.join(above, name))]
+        if NULL_GFID not in (parent, gfid):
+            return (parent, name) if await _is_in_conflict(graph, Loc(parent=parent, name=name)) else (gfid, b"")
+    return None
 
 
 async def _is_in_conflict(graph: Graph, place: Loc) -> bool:

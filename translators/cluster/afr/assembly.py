@@ -35,7 +35,7 @@ from .children.forgetting import require_forgettable, take_out
 from .children.healed_by_others import watch
 from .children.known_children import KnownChildren
 from .children.laggards import Laggards
-from .children.left_behind import left_behind
+from .children.left_behind import behind_beside_conflicts, blame_each_other, left_behind
 from .children.milestones import Milestones
 from .children.new_copies import require_known_to_none
 from .children.suspects import Suspects
@@ -201,8 +201,15 @@ class Assembly(ReplicaSet):
             for child, have_it in left_behind(self, self.known.blaming).items():
                 if child not in self.known.filling.marks:
                     self.known.filling.notes.append(self.tasks.start(self._note_behind(child, have_it)))
+            if blame_each_other(self, self.known.blaming) and not self.known.filling.marks:
+                self.known.filling.notes.append(self.tasks.start(self._note_both_behind()))
             for child in sorted(self.known.milestones.gone_back & self.known.kept_out):
                 self.known.filling.note_older(child, self.known.milestones.witnesses(child))
+
+    async def _note_both_behind(self) -> None:
+        with suppress(OSError):
+            for child in sorted(await behind_beside_conflicts(self)):
+                await self._note_behind(child, frozenset(range(len(self.children))) - {child})
 
     async def _note_behind(self, child: int, have_it: frozenset[int]) -> None:
         with suppress(OSError):

@@ -48,6 +48,13 @@ class Healer(Protocol):
     def wake_later(self) -> None: ...
 
 
+class FilesInUse(Protocol):
+    """The part of `locks.open_files` that heals use."""
+
+    def in_conflict(self, gfid: Gfid) -> None: ...
+    def decided(self, gfid: Gfid, right: frozenset[int]) -> None: ...
+
+
 class FillingCopies(Protocol):
     """The part of `children.filling` that healer and advice use."""
 
@@ -70,6 +77,7 @@ class ReplicaSet(AfrSettings):
     choice: ReadChoice = attrs.field(init=False, repr=False)
     names_beside: NamesBeside = attrs.field(init=False, repr=False)
     transactions: Transactions = attrs.field(init=False, repr=False)
+    files: FilesInUse = attrs.field(init=False, repr=False)
     healer: Healer = attrs.field(init=False, repr=False)
     filling: FillingCopies = attrs.field(init=False, repr=False)
     changed: Callable[[], None] = attrs.field(init=False, repr=False)

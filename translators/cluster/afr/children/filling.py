@@ -29,6 +29,7 @@ from volgraph.translators.cluster.synced_root import synced
 from ..healing.report import HealReport
 from ..reads.inspecting import nothing_is_marked
 from ..replica_set import ReplicaSet
+from .left_behind import behind_beside_conflicts
 
 NOT_COMPLETE = "it is not complete"
 """How the reason begins for a copy that takes no part without a complete one."""
@@ -194,7 +195,8 @@ class Filling:
         what was on record was healed."""
         await self._noted()
         for child, (departures, mark) in under_way.items():
-            if self._afr.copies.departures[child] != departures or not self._lacks_nothing(child, report):
+            is_whole = self._lacks_nothing(child, report) or await self._only_waits_for_decisions(child, report)
+            if self._afr.copies.departures[child] != departures or not is_whole:
                 continue
             mark = self.marks.get(child) if mark is not None else await self._told_behind(child)
             if mark is None or not (compared or mark.all_owed):
@@ -220,6 +222,11 @@ class Filling:
         name = self._afr.copies.name_of(child)
         left = [item for item in (*report.pending, *report.failed) if name not in item.damaged]
         return all(item.blamed and name not in item.blamed for item in left)
+
+    async def _only_waits_for_decisions(self, child: int, report: HealReport) -> bool:
+        """True if a copy that was behind lacks nothing but what stands at names in conflict."""
+        may_be = self.is_behind(child) and report.split_brain and not report.failed and len(self._afr.copies.up) == 2
+        return bool(may_be) and child not in await behind_beside_conflicts(self._afr)
 
     async def end(self, children: Sequence[int]) -> None:
         """Remove the mark, once everything else is on the disk. If a loss of power brings it back, a heal removes it

@@ -142,7 +142,11 @@ async def _decided(healing: Healing, found: Callable[[Gfid], None]) -> Direction
     else:
         alone = f", {healing.names(compared.alone)} alone" if compared.alone else ""
         why = healing.because or f"the versions differ{alone}"
+    if not (nowhere_whole or healing.away):  # else a copy that returns may end the conflict
+        healing.afr.files.in_conflict(healing.gfid)
     right = choose(healing, compared.groups, why)
+    if not nowhere_whole:
+        healing.afr.files.decided(healing.gfid, right)
     for group in compared.groups:
         if group != right and not healing.run.policy.discard:
             found(await keep_bytes_beside(healing, min(group)))

@@ -108,6 +108,7 @@ class Judge:
         iatts = list(holding.values())
         if len(holding) == len(self.healing.members) and not conflict(iatts):
             return Decision(iatts[0], frozenset(holding))
+        competitors = await competing(self.healing.afr, self.healing.gfid, name, holding)
         stale = {child for child, iatt in holding.items() if await self._is_stale(name, child, holding)}
         if len(holding) == 1 and not stale and not self.outcome_unknown:  # the others have missed that it was made
             return Decision(iatts[0], frozenset(holding))
@@ -128,7 +129,7 @@ class Judge:
         if not good or differ:
             good = good or holding
             good = {child: iatt for child, iatt in good.items() if not self.outdated(name, child)} or good
-        return await self._join(name, good, holding)
+        return await self._join(name, good, holding, competitors)
 
     # --- what is stale -----------------------------------------------------------------------------------------------
 
@@ -354,7 +355,9 @@ class Judge:
         place = self.healing.strays.get((child, gfid))
         return place is not None and place.parent != self.healing.gfid
 
-    async def _join(self, name: bytes, good: Mapping[int, Iatt], holding: Mapping[int, Iatt]) -> Decision:
+    async def _join(
+        self, name: bytes, good: Mapping[int, Iatt], holding: Mapping[int, Iatt], competitors: frozenset[int]
+    ) -> Decision:
         """Let one of the `good` objects stand, and say what becomes of all others at the name. The cases, in their
         order:
 
@@ -366,7 +369,6 @@ class Judge:
         4. Anything else: it is kept beside.
         """
         first, healing = good[min(good)], self.healing
-        competitors = await competing(healing.afr, healing.gfid, name, holding)
         versions = {child: iatt for child, iatt in holding.items() if child in good or child in competitors}
         merged, other = await self._compared(first, holding, competitors)
         if chosen := not other.isdisjoint(versions):
@@ -374,6 +376,8 @@ class Judge:
             merged, other = await self._compared(first, holding, competitors)
             other = frozenset() if healing.run.policy.discard else other
         by = holders_of(first, holding)
+        # The policy may have sent the other directory back to the place from which it was moved here.
+        chosen = chosen or any(healing.name(child) == healing.run.policy.source for child in by & competitors)
         apart = frozenset([child for child in merged if await self._has_own_past(name, child, holding, first)])
         return Decision(first, by, beside=other | apart, merged=merged - apart, chosen=chosen)
 

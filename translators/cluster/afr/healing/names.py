@@ -29,9 +29,9 @@ from .keeping import give_own_gfid, keep_name_beside
 from .missing_files import MissingFile, MissingFiles, can_make_whole
 from .nameless import Adoption
 from .places import Places
-from .removed_directories import forget_removed_directories, forget_tree
+from .removed_directories import forget_removed_directories, forget_tree, has_removed
 from .renamed_files import has_name_from_a_person
-from .report import Conflict
+from .report import MOVED_ELSEWHERE, Conflict
 from .simple_files import BYTES_MAX
 from .stand_ins import nobody_has_bytes
 from .versions import remember_versions
@@ -247,7 +247,7 @@ class Names:
             if place.parent == self.healing.gfid and child in self.healing.run.out_of_reach.get(gfid, ()):
                 self._leave(place.name, child)
             elif place.parent == self.healing.gfid:
-                self.problems.append(f"{_text(place.name)}: the directory that it moved to must be healed first")
+                self.problems.append(f"{_text(place.name)}: {MOVED_ELSEWHERE}")
 
     async def _keep_chosen_trees(self) -> None:
         """A directory that has won a conflict stays whole, though the other copy has removed the names in it."""
@@ -371,6 +371,8 @@ class Names:
         needed = self.frees_names or decision.iatt is not None
         holders = self._cleared.setdefault((name, there.gfid), holders_of(there, self.holders[name]))
         if child in decision.beside:
+            if decision.chosen and there.is_dir:
+                await self.places.take_out_of(child, there, decision.by)
             await self._keep_beside(name, child, there)
             self.healing.progress = True
         elif child in decision.merged:
@@ -434,12 +436,18 @@ class Names:
             self.decisions[name] = await self._made_own_file(name, decision.iatt, decision.by)
 
     async def _keep_renamed_tree(self, name: bytes, child: int, gfid: Gfid, holders: frozenset[int]) -> None:
-        """The child is about to get a directory. If the volume has removed it, and a person has given it this name on a
-        copy that was away, all that is in it stays."""
+        """The child is about to get a directory. If the volume has removed it, and it got this name on a copy that was
+        away, all that is in it stays. A person may have renamed it on that disk, or through the volume."""
+        healing, judge = self.healing, self.judge
         for holder in sorted(holders) if not is_kept_version(name) else ():
-            is_new_name = not self.judge.outdated(name, holder) and await self.judge.moved_at(holder, gfid)
-            if is_new_name and not await self.healing.has(child, gfid):
-                await forget_tree(self.healing, gfid, [holder])
+            if judge.outdated(name, holder):
+                continue
+            if await judge.moved_at(holder, gfid) and not await healing.has(child, gfid):
+                await forget_tree(healing, gfid, [holder])
+                return
+        may_be_apart = not (healing.afr.copies.quorum.overlaps or is_kept_version(name))
+        if may_be_apart and judge.outdated(name, child) and await has_removed(healing, child, gfid):
+            await forget_tree(healing, gfid, holders)
 
     async def _made_own_file(self, name: bytes, iatt: Iatt, holders: frozenset[int]) -> Decision:
         """Give the file at this name a gfid of its own. One copy has the same gfid at another name only, because a

@@ -180,6 +180,18 @@ class Places:
                 gone.pop(name, None)
             self.healing.removed += [NameChange(self.healing.name(child), path) for path in gone if gone[path]]
 
+    async def take_out_of(self, child: int, loser: Iatt, winners: Collection[int]) -> None:
+        """Before a directory that has lost a conflict is kept beside: set aside what is in it, and what the `winners`
+        have elsewhere. It belongs there, and must not be discarded with the version that has lost."""
+        healing, todo = self.healing, [loser.gfid]
+        while todo:
+            directory = todo.pop()
+            for name, iatt in await list_directory(healing.child(child), healing.call, directory):
+                if await healing.any_has(winners, iatt.gfid):
+                    await self.set_aside(child, Loc(parent=directory, name=name), iatt, stays=False)
+                elif iatt.is_dir:
+                    todo.append(iatt.gfid)
+
     async def become(self, child: int, name: bytes, iatt: Iatt, wanted: Iatt) -> None:
         """Give a directory the gfid that other copies have for it. No fop changes a gfid, so its names move into a new
         directory. It is needed if the directory was made on several copies independently. Its record moves, too."""

@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 from volgraph.graph import Gfid, Loc, Translator
 
-from ..on_record import OnRecord, forget, missed_by_copies
+from ..on_record import OnRecord, forget, missed_by_copies, read_record
 from ..reads.inspecting import ABSENT
 from .healing import Healing
 
@@ -27,6 +27,11 @@ async def forget_removed_directories(healing: Healing, names: OnRecord, copies: 
         todo += _directories(missed, [child])
         if any(child in parts for parts in missed.values()):
             await forget(healing.afr, healing.call, gfid, [child], copies)
+
+
+async def has_removed(healing: Healing, child: int, gfid: Gfid) -> bool:
+    """Did the volume empty and remove a directory on this copy, while another one was away?"""
+    return not await healing.has(child, gfid) and bool(await read_record(healing.child(child), healing.call, gfid))
 
 
 async def forget_tree(healing: Healing, gfid: Gfid, holders: Collection[int]) -> None:

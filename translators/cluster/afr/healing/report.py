@@ -43,6 +43,7 @@ class Version:
 
 DAMAGED_ON = "damaged on the disk of"
 """How the reason begins for an object that the file system of a copy cannot read."""
+MOVED_ELSEWHERE = "the directory that it moved to must be healed first"
 NOWHERE_WHOLE = "no disk has the whole file"
 """Why a person decides about a file of which only parts are left."""
 KINDS = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "symlink"}

@@ -34,6 +34,7 @@ from volgraph.graph import (
     fail,
     wind,
 )
+from volgraph.graph.errors import CopiesDiffer
 from volgraph.graph.lazy_attrs import define
 
 from ..copies import Copies
@@ -78,6 +79,10 @@ class OpenFd:
     """Such an attempt is under way; settled when it is over."""
     lost: bool = False
     """Another client may hold what was locked through the fd: reads and writes through it fail."""
+    were_away: Missing = frozenset()
+    """The children that were away at any time since the file was opened."""
+    of_other_version: bool = False
+    """The file was in conflict, and the caller may know a version that has lost: reads and writes fail."""
 
     def doubt(self, children: Collection[int]) -> None:
         """On these children the fd was open, and may still be. Its locks may be gone there."""
@@ -196,7 +201,7 @@ class OpenFiles:
 
     def _is_open(self, fd: Fd, slot: OpenFd, gfid: Gfid = NULL_GFID) -> None:
         """`gfid`: of a new file, as its fd does not have it yet."""
-        fd.slots[self._afr] = slot
+        fd.slots[self._afr], slot.were_away = slot, slot.missing
         self._pinned[fd] = fd.gfid if gfid == NULL_GFID else gfid
         self._afr.copies.inodes.pin(self._pinned[fd])
 
@@ -237,16 +242,20 @@ class OpenFiles:
             slot: OpenFd = fd.slots.get(self._afr, ANONYMOUS)
             if slot is not ANONYMOUS and not slot.flags & os.O_DIRECTORY:
                 slot.doubt({child})
+                slot.were_away |= {child}
 
     def opened_for(self, fd: Fd, access: int) -> OpenFd:
         """What is known of the fd. EBADF: it was not opened for this `access`. The children cannot check that: where
-        the fd is not open, they let it do everything. EBADFD: a lock that was taken through it is lost."""
+        the fd is not open, they let it do everything. EBADFD: a lock that was taken through it is lost. EIO: see
+        `in_conflict`."""
         afr = self._afr
         slot: OpenFd = fd.slots.get(afr, ANONYMOUS)
         if slot.flags & os.O_ACCMODE not in (access, os.O_RDWR):
             raise fail(errno.EBADF, fd.gfid)
         if slot.lost:
             self.refuse_lost(fd)
+        if slot.of_other_version:
+            raise CopiesDiffer(afr.name, "the copies differed while it was open; open it again, and if that fails")
         return slot
 
     def refuse_lost(self, fd: Fd) -> None:
@@ -332,3 +341,23 @@ class OpenFiles:
 
     def _children(self, children: Collection[int]) -> list[Translator]:
         return [self._afr.children[child] for child in sorted(children)]
+
+    # --- conflicts ---------------------------------------------------------------------------------------------------
+
+    def in_conflict(self, gfid: Gfid) -> None:
+        """The bytes of a file differ. A caller that has had it open without a copy knows one version, and must not go
+        on with the other: it would write its cached pages into that. This cannot wait for the decision, as another
+        program may take it."""
+        for slot in self._slots_of(gfid):
+            slot.of_other_version = slot.of_other_version or bool(slot.were_away)
+
+    def decided(self, gfid: Gfid, right: frozenset[int]) -> None:
+        """The version of these copies has won. Only callers that have never seen another one go on."""
+        everyone = frozenset(range(len(self._afr.children)))
+        for slot in self._slots_of(gfid):
+            if not everyone - slot.were_away <= right:
+                slot.were_away = everyone  # no later decision makes good what it has seen
+            slot.of_other_version = slot.were_away == everyone
+
+    def _slots_of(self, gfid: Gfid) -> list[OpenFd]:
+        return [fd.slots[self._afr] for fd, of in self._pinned.items() if of == gfid and self._afr in fd.slots]
