@@ -24,7 +24,7 @@ from volgraph.graph import Graph, fail
 from volgraph.testing.time.loop import run
 from volgraph.testing.time.seams import simulated
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.healing.report import HealReport
+from volgraph.translators.cluster.afr.healing.report import MOVED_ELSEWHERE, HealReport
 from volgraph.translators.cluster.afr.healing.resolving import Policy
 from volgraph.translators.storage.memory import Memory
 from volgraph.translators.storage.posix import Posix
@@ -198,6 +198,7 @@ class Mirror:
         await self._all_back()
         report = self.report = await self.afr.heal(full=self.was_changed_by_hand)
         if report.split_brain:
+            assert not await self._hidden_by_other_conflicts()
             report = await self.afr.heal(full=self.was_changed_by_hand, policy=Policy(source=f"b{winner}"))
         assert report.clean, report
         assert all(self.on(copy) == self.on(0) for copy in range(len(self.switches)))
@@ -206,6 +207,19 @@ class Mirror:
         assert self.left - self.given_up <= self.contents(0)
         came_back = (self.given_up - self.touched) & self.contents(0)
         assert not came_back or self.report.split_brain or self.was_resolved or self.was_changed_by_hand
+
+    async def _hidden_by_other_conflicts(self) -> set[bytes]:
+        """The contents that a disk has, and that are neither read through the volume nor at or below a conflict."""
+        there, excused = set[bytes](), set[bytes]()
+        for copy in range(len(self.switches)):
+            for path, contents in self.on(copy).items():
+                if contents:
+                    there.add(contents)
+                    try:
+                        excused.add(await self.paths.read(path))
+                    except OSError as error:
+                        excused |= {contents} if error.errno == errno.EIO else set()
+        return there - excused - self.given_up
 
 
 class MirrorOfDisks(Mirror):
@@ -299,6 +313,31 @@ def test_folders_that_were_moved_into_each_other_get_their_places_before_a_confl
 def test_of_two_folders_that_were_moved_into_each_other_the_later_move_counts() -> None:
     assert files_after("only 0; rename q p/r/q; only 1; rename p q/p") == ["q/p/1", "q/p/2", "q/p/r/1", "q/p/r/2"]
     assert files_after("only 1; rename p q/p; only 0; rename q p/r/q") == ["p/r/q/1", "p/r/q/2"]
+
+
+@pytest.mark.parametrize("conflict", ["q/z", "p/z", "z"])
+def test_a_conflict_elsewhere_hides_no_file_of_which_the_copies_disagree_about_the_place(conflict: str) -> None:
+    mirror = after(f"only 0; rename p/1 p/new; write {conflict}; only 1; write p/new; write p/1; write {conflict}")
+
+    assert mirror.report.split_brain
+    assert not [item for item in mirror.report.pending if MOVED_ELSEWHERE in item.reason]
+
+
+@pytest.mark.parametrize("copies", [2, 3])
+@pytest.mark.parametrize("mover", [0, 1])
+@pytest.mark.parametrize("new", ["s", "q/s"])
+def test_a_folder_that_was_moved_on_one_disk_and_removed_on_the_other_stays_whole(
+    new: str, mover: int, copies: int
+) -> None:
+    history = f"only {mover}; rename p {new}; only {1 - mover}; rmtree p"
+    tree = run(lambda: play(history, copies=copies), 1).value.on(0)
+
+    files = {path for path in tree if tree[path]}
+    assert files == {"q/1", "q/2", *(f"{new}/{name}" for name in ("1", "2", "r/1", "r/2"))}
+
+
+def test_a_file_that_was_removed_from_a_folder_which_the_other_disk_has_moved_stays_away() -> None:
+    assert files_after("only 0; rename q s; only 1; unlink q/1") == ["s/2"]
 
 
 def test_a_new_folder_at_the_name_of_a_moved_one_is_kept_beside() -> None:

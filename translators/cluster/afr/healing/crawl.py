@@ -40,7 +40,7 @@ from ..reads.listing import ASIDE, inside
 from ..replica_set import ReplicaSet
 from .at_work import AtWork
 from .contents import keep_edits
-from .deadlocks import choose_leaders, forget_those_that_have_left, homes_of, way_up, without_place
+from .deadlocks import choose_leaders, forget_those_that_have_left, homes_of, is_below, way_up, without_place
 from .examining import examine_contents
 from .faults import Faults
 from .healing import (
@@ -472,10 +472,10 @@ class Crawler:
         """While directories wait for nothing but each other: compare all in which the objects without a place stand. If
         that does not help, let one copy decide."""
         up = sorted(self.afr.copies.up)
-        while run.waiting and len(up) == len(self.afr.children):
+        while (run.waiting or run.hindered) and len(up) == len(self.afr.children):
             gfids = without_place(run)
             if run.hindered:
-                gfids &= await self._crossed_beside_conflicts(run)
+                gfids = await self._beside_conflicts(run, gfids)
                 if not gfids:
                     return
             homes = await homes_of(self.afr, run, product(up, sorted(gfids)))
@@ -487,12 +487,15 @@ class Crawler:
             await self._pass_over(run, homes | run.waiting)
             up = sorted(self.afr.copies.up)
 
-    async def _crossed_beside_conflicts(self, run: WholeRun) -> set[Gfid]:
-        """Other directories may wait for a person's decision. But none helps those that were each moved into the other,
-        and no path leads to a conflict in them before they have a place."""
+    async def _beside_conflicts(self, run: WholeRun, gfids: set[Gfid]) -> set[Gfid]:
+        """Those of these objects that do not wait for a person's decision: no path leads to them before they have a
+        place. No decision helps an object that is not below a name in conflict, nor directories that were each moved
+        into the other."""
         if any(gfid not in run.outcome or run.outcome[gfid][0] is not Result.SPLIT for gfid in run.hindered):
             return set()
-        return run.crossed | await homes_of(self.afr, run, product(sorted(self.afr.copies.up), sorted(run.crossed)))
+        names = {(gfid, each.name) for gfid in run.hindered for each in run.outcome[gfid][1].conflicts}
+        crossed = run.crossed | await homes_of(self.afr, run, product(sorted(self.afr.copies.up), sorted(run.crossed)))
+        return {gfid for gfid in sorted(gfids) if gfid in crossed or not await is_below(self.afr, run, gfid, names)}
 
     async def _forget_moves(self, run: WholeRun) -> None:
         """Take back the marks about moves. They stay until both directories are healed, so all other marked objects

@@ -49,6 +49,19 @@ async def way_up(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> list[Gfid
     return way
 
 
+async def is_below(afr: ReplicaSet, run: Run, gfid: Gfid, names: Collection[tuple[Gfid, bytes]]) -> bool:
+    """Does any copy have the object at one of these names, or below it? Each name is given with its directory."""
+    for child in sorted(afr.copies.up):
+        here = gfid
+        with suppress(OSError):  # the child does not have it, or the next heal looks again
+            while here != ROOT_GFID:
+                place = await run.whereabouts.find(afr.children[child], afr.copies.own_call(), here)
+                if (place.parent, place.name) in names:
+                    return True
+                here = place.parent
+    return False
+
+
 async def choose_leaders(afr: ReplicaSet, run: Run, gfids: Collection[Gfid]) -> bool:
     """Say for these objects which copy decides. False: that was said before, and has not helped."""
     copies = {gfid: await _copies_of(afr, gfid) for gfid in sorted(gfids) if gfid not in run.leaders}

@@ -445,8 +445,10 @@ class Names:
             if await judge.moved_at(holder, gfid) and not await healing.has(child, gfid):
                 await forget_tree(healing, gfid, [holder])
                 return
-        may_be_apart = not (healing.afr.copies.quorum.overlaps or is_kept_version(name))
-        if may_be_apart and judge.outdated(name, child) and await has_removed(healing, child, gfid):
+        missed = judge.missed.get(name, {})
+        was_here = any(missed.get(holder, LACKED).gfid == gfid for holder in holders)
+        was_moved_here = missed.get(child, LACKED) != LACKED and not was_here and not is_kept_version(name)
+        if was_moved_here and not healing.afr.copies.quorum.overlaps and await has_removed(healing, child, gfid):
             await forget_tree(healing, gfid, holders)
 
     async def _made_own_file(self, name: bytes, iatt: Iatt, holders: frozenset[int]) -> Decision:

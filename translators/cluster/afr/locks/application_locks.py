@@ -91,6 +91,7 @@ class ApplicationLocks:
             self._users[fd] = slot
         owner = (call.client, call.lk_owner, fd.gfid)
         if flock.type != LockType.UNLOCK:
+            self._files.refuse_other_version(fd)  # else SQLite would put its cached pages into a new journal
             await self._until_given_back(owner)
         await self._until_retaken(owner)
         with self._request(fd, owner, slot) as waiter:

@@ -82,7 +82,7 @@ class OpenFd:
     were_away: Missing = frozenset()
     """The children that were away at any time since the file was opened."""
     of_other_version: bool = False
-    """The file was in conflict, and the caller may know a version that has lost: reads and writes fail."""
+    """The file was in conflict, and the caller may know a version that has lost: reads, writes and locks fail."""
 
     def doubt(self, children: Collection[int]) -> None:
         """On these children the fd was open, and may still be. Its locks may be gone there."""
@@ -255,8 +255,14 @@ class OpenFiles:
         if slot.lost:
             self.refuse_lost(fd)
         if slot.of_other_version:
-            raise CopiesDiffer(afr.name, "the copies differed while it was open; open it again, and if that fails")
+            self.refuse_other_version(fd)
         return slot
+
+    def refuse_other_version(self, fd: Fd) -> None:
+        """EIO: see `in_conflict`."""
+        if fd.slots.get(self._afr, ANONYMOUS).of_other_version:
+            why = "the copies differed while it was open; open it again, and if that fails"
+            raise CopiesDiffer(self._afr.name, why)
 
     def refuse_lost(self, fd: Fd) -> None:
         """EBADFD: a lock that was taken through this fd is lost."""
