@@ -198,7 +198,8 @@ class Mirror:
         await self._all_back()
         report = self.report = await self.afr.heal(full=self.was_changed_by_hand)
         if report.split_brain:
-            assert not await self._hidden_by_other_conflicts()
+            of_names = all(conflict.name for item in report.split_brain for conflict in item.conflicts)
+            assert not (of_names and await self._hidden_by_other_conflicts())  # one file may have two contents
             report = await self.afr.heal(full=self.was_changed_by_hand, policy=Policy(source=f"b{winner}"))
         assert report.clean, report
         assert all(self.on(copy) == self.on(0) for copy in range(len(self.switches)))
@@ -321,6 +322,14 @@ def test_a_conflict_elsewhere_hides_no_file_of_which_the_copies_disagree_about_t
 
     assert mirror.report.split_brain
     assert not [item for item in mirror.report.pending if MOVED_ELSEWHERE in item.reason]
+
+
+@pytest.mark.parametrize(
+    "history", ["only 0; rename q/1 q/3; only 1; write q/3", "only 0; rename q/1 q/2; only 1; write q/2; write q/3"]
+)
+def test_neither_version_is_read_where_a_file_was_moved_to_the_name_of_another(history: str) -> None:
+    """The disks go within a second of the last change, so the marks of an unknown outcome stay on the folder."""
+    assert after(history).report.split_brain
 
 
 @pytest.mark.parametrize("copies", [2, 3])

@@ -12,7 +12,7 @@ from ..changelog import Kind, Record
 from ..copies import QUICK_BYTES_MAX, Inspection
 from ..on_record import is_what_it_missed, missed_at, missed_by_copies, missed_nothing_at
 from ..replica_set import ReplicaSet
-from ..verdict import Copy, standing
+from ..verdict import Copy, conflict, standing
 from .competing import competing, lives_on
 from .inspecting import look_for_moves, none_is_good, placing_copies
 from .listing import list_directory
@@ -42,7 +42,7 @@ async def votes_that_count(
     if parent.split:
         votes = await _without_outdated(afr, loc, votes) or votes
     found = {child: outcome.value.iatt for child, outcome in votes.items() if outcome.value is not None}
-    if parent.changing and found and disagree(votes):
+    if parent.changing and found and disagree(votes) and not (parent.split and await _on_record_apart(afr, loc, found)):
         return await _votes_after_unknown_outcome(afr, call, loc, votes, found, parent.split)
     if not found or parent.split:
         votes = await _votes_on_record(afr, loc, outcomes) or votes
@@ -168,6 +168,16 @@ async def _votes_after_unknown_outcome(
     if gfid is None:
         raise fail(errno.ENOENT, loc.name)
     return {child: votes[child] for child in by}
+
+
+async def _on_record_apart(afr: ReplicaSet, loc: Loc, found: Mapping[int, Iatt]) -> bool:
+    """Does the record say that each copy got its object here while the others were away? Then the outcome is known,
+    whatever other change has left its marks on the directory."""
+    if afr.copies.quorum.overlaps or not conflict(list(found.values())):
+        return False
+    missed = await missed_at(afr, afr.copies.own_call(), loc.parent, loc.name)
+    all_missed = all(missed.get(child, LACKED) != LACKED for child in found)
+    return all_missed or bool(await competing(afr, loc.parent, loc.name, found))
 
 
 def _made_apart(found: Mapping[int, Iatt], copies: Mapping[Gfid, Mapping[int, Copy]]) -> bool:
