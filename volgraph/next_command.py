@@ -36,8 +36,8 @@ GLUSTER = re.compile(
 )
 GLUSTER_DOES = {
     "start it": "on a server of the cluster: starts the bricks that do not run",
-    "let this client in": "on a server of the cluster: lets clients call from any port",
-    "allow changes": "on a server of the cluster: lets clients change the volume",
+    "let this client in": "on a server of the cluster: lets clients call from any port, after a stop and a start",
+    "allow changes": "on a server of the cluster: lets clients change the volume, unless features.worm is on",
 }
 LEFT_OUT = re.compile(r"(\S+) is (?:missing in the|not in this) spec")
 OLDER_DISK = ("bring this one up to date", "joins them", "an older state of itself")

@@ -96,7 +96,8 @@ log = logging.getLogger("volgraph")
 NO_WAY_THERE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN)
 """With these errors, too, no server has answered."""
 REFUSED_SECONDS = 60.0
-"""How long a client that was refused waits before it asks again."""
+"""How long a client that was refused waits before it asks again. A cluster changes whom it lets in while it runs: there
+the pauses begin short, and double up to this."""
 ATTACH_SECONDS_MAX = 20.0
 """How long connecting may take, and how long attaching may take."""
 ENTRY_BYTES_MAX = 4096
@@ -282,14 +283,16 @@ class Client(Translator):
             self._attached.end("the graph is closed")
 
     async def _stay_connected(self) -> None:
+        refused_pause = 0.0
         while True:
             pause = self.reconnect_interval
             self._correction = ""
             try:
-                reason = await self._connect_once()
+                reason, refused_pause = await self._connect_once(), 0.0
             except Refused as error:
                 self._correction = self._corrects_login(str(error))
-                self._refused, reason, pause = True, str(error), max(pause, REFUSED_SECONDS)
+                refused_pause = max(2 * refused_pause, pause) if self.remote_port is None else REFUSED_SECONDS
+                self._refused, reason, pause = True, str(error), max(pause, min(refused_pause, REFUSED_SECONDS))
                 self._absent = False
             except (OSError, ProtocolError) as error:
                 self._refused, reason = not _found_no_server(error), reason_of(error)
@@ -341,7 +344,8 @@ class Client(Translator):
         if self.remote_port is None and (found := OF_CLUSTER.fullmatch(self.name)):
             who, option = ("name in its certificate", "ssl-allow") if self.ssl_enabled else ("address", "allow")
             command = f"gluster volume set {found[1]} auth.{option} LIST"
-            return f"to let this machine in, name it: {command}, with the {who}; auth.reject must not name it"
+            others = "auth.reject must not name it; if server.allow-insecure was off: stop and start the volume"
+            return f"to let this machine in, name it: {command}, with the {who}; {others}"
         if self.username is not None:
             return f"correct username and password of {self.name} {IN_SPEC}"
         return f"give {self.name} a username and password {IN_SPEC} or allow this machine at the server"

@@ -24,8 +24,9 @@ async def tell_states(graph: Graph, spec: SpecWords, changed: Callable[[], objec
     """For as long as the graph runs. `changed` is called after each change of a node."""
     from volgraph.translators.cluster.afr import Afr
 
-    mirrors, down, kept_out = graph.find(Afr), dict[Translator, set[str]](), dict[Translator, set[str]]()
+    down, kept_out = dict[Translator, set[str]](), dict[Translator, set[str]]()
     while True:
+        mirrors = graph.find(Afr)  # a cluster that has changed gets new ones, and the old ones are stopped
         for afr in mirrors:
             before = kept_out.get(afr, set())
             if set(afr.kept_out) - before:

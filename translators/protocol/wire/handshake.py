@@ -167,7 +167,7 @@ class Limits:
     flush_only_unlocks: bool = False
     """See `Translator.flush_only_unlocks`."""
     first_release: bool = False
-    """The server is volgraph's first. It tells no limits, and unlike GlusterFS it calls itself by a bare UUID."""
+    """The server is volgraph's first. It tells no limits, and unlike GlusterFS no `transport-ptr`."""
 
     @property
     def known(self) -> bool:
@@ -191,8 +191,8 @@ class Limits:
         record_bytes, open_fds = (_number(dicts.old_text(answered, key)) for key in (RECORD_BYTES_KEY, OPEN_FDS_KEY))
         extensions = (CHAIN_KEY, WAYS_KEY, BRIEF_KEY, CONTENTS_KEY, GLANCES_KEY, FLUSH_KEY)
         knows = (dicts.old_text(answered, key) == "1" for key in extensions)
-        is_first = record_bytes == NO_LIMIT and _is_uuid(dicts.old_text(answered, "process-uuid") or "")
-        return attrs.evolve(cls(record_bytes, open_fds, *knows), first_release=is_first)
+        is_ours = "transport-ptr" not in answered and _is_uuid(dicts.old_text(answered, "process-uuid") or "")
+        return attrs.evolve(cls(record_bytes, open_fds, *knows), first_release=is_ours and record_bytes == NO_LIMIT)
 
 
 def _is_uuid(text: str) -> bool:
