@@ -391,6 +391,11 @@ def test_a_volume_that_would_look_wrong_is_refused(
         cluster.gluster("volume", "delete", volume.name)
 
 
+def test_status_has_no_warning_about_real_bricks(photos: Volume, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["status", photos.url]) == 0
+    assert "first release" not in capsys.readouterr().out
+
+
 def test_errors_name_the_next_step(cluster: Cluster, photos: Volume, capsys: pytest.CaptureFixture[str]) -> None:
     cluster.volume("stopped", "replica", "3", bricks=3, start=False)
 

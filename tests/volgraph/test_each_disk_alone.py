@@ -3,6 +3,8 @@ Nobody reads the version that may be the old one, and a person gets either of th
 
 import errno
 import logging
+import os
+import re
 import shlex
 from contextlib import contextmanager
 
@@ -186,3 +188,87 @@ def test_an_edit_of_the_disk_itself_is_kept_beside_and_the_program_says_so(spec,
         assert vol.read_bytes("/file") == b"monday"
 
     assert "b had another version of 'file': it is kept beside, as 'file.conflict-b-" in caplog.text
+
+
+def files_of(spec):
+    with volgraph.open_sync(spec) as vol:
+        paths = [os.path.join(folder, name) for folder, _, names in vol.walk("/") for name in names]
+        return {path: vol.read_bytes(path) for path in paths}
+
+
+def test_a_folder_wins_whole_against_one_that_was_moved_to_its_name(spec, alone):
+    with volgraph.open_sync(spec) as vol:
+        vol.mkdir("/next")
+        vol.write_bytes("/next/page", b"next")
+    before = files_of(spec)
+    with alone("a") as vol:
+        vol.rmtree("/table")
+        vol.rename("/next", "/table")
+    with alone("b") as vol:
+        add_part(vol, b"tuesday")
+
+    assert main(["heal", "--resolve", "source=b", f"{spec}:/table"]) == 0
+
+    assert files_of(spec) == before | {"/table/part/2": b"tuesday"}
+
+
+@pytest.mark.parametrize("at_once", [[], ["--discard"]])
+def test_a_file_of_the_winner_is_not_discarded_with_the_folder_into_which_it_was_moved(spec, alone, at_once):
+    with alone("a") as vol:
+        replace_table(vol, b"monday")
+        write_file(vol, b"monday")
+    with alone("b") as vol:
+        vol.rename("/file", "/table/part/file")
+
+    assert (main(["heal", spec]), main(["heal", "--versions", spec])) == (1, 0)
+    assert main(["heal", "--resolve", "source=a", *at_once, f"{spec}:/table"]) == 0
+    assert main(["heal", "--versions", "--discard", spec]) == 0
+
+    assert files_of(spec) == {"/file": b"monday", "/table/all": b"monday"}
+
+
+def test_each_printed_command_works_though_its_path_waits_for_another_decision(spec, alone, capsys):
+    with volgraph.open_sync(spec) as vol:
+        vol.mkdir("/notes")
+        vol.write_bytes("/notes/one", b"start")
+    with alone("a") as vol:
+        vol.write_bytes("/notes/one", b"monday")
+        replace_table(vol, b"monday")
+    with alone("b") as vol:
+        vol.write_bytes("/notes/one", b"tuesday")
+        vol.rename("/notes", "/table/notes")
+    main(["heal", spec])
+    commands = re.findall(r"volgraph (heal --resolve source=a .*)", capsys.readouterr().out)
+
+    assert [main(shlex.split(command)) for command in commands] == [0, 0]
+
+    assert files_of(spec)["/notes/one"] == b"monday"
+
+
+def is_used_alone(alone, disk, tmp_path):
+    try:
+        with alone(disk):
+            return True
+    except OSError as error:
+        (tmp_path / "away").rename(tmp_path / "ab".replace(disk, ""))
+        if "misses changes" not in str(error):
+            raise
+        return False
+
+
+@pytest.mark.parametrize("change", [write_file, replace_file])
+@pytest.mark.parametrize("conflict", [None, add_part, write_part, replace_table])
+def test_neither_disk_is_used_alone_once_it_is_seen_that_each_misses_changes(spec, alone, tmp_path, change, conflict):
+    """Until the heal. A conflict that is left then keeps no disk out."""
+    with alone("a") as vol:
+        change(vol, b"monday")
+        conflict and conflict(vol, b"monday")
+    with alone("b") as vol:
+        vol.write_bytes("/other", b"tuesday")
+        conflict and conflict(vol, b"tuesday")
+
+    assert main(["status", "--check", spec]) == 1
+    assert [is_used_alone(alone, disk, tmp_path) for disk in "ab"] == [False, False]
+
+    assert main(["heal", spec]) == main(["status", "--check", spec]) == (conflict is not None)
+    assert [is_used_alone(alone, disk, tmp_path) for disk in "ab"] == [True, True]

@@ -243,7 +243,7 @@ class Client(Translator):
 
     def __attrs_post_init__(self) -> None:
         self._fds = OpenFds(self, self.strict_locks)
-        self._long_waits = LongWaits(self, self.server)
+        self._long_waits = LongWaits(self, self.server, self.remote_port is None)
         self._lookups = SharedLookups(lambda call, loc: self._wind(BY_FOP["lookup"], call, loc))
 
     def warnings(self) -> Sequence[str]:

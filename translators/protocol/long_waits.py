@@ -28,6 +28,7 @@ ADVICE = (
     "if a program that uses the volume is stopped (Ctrl-Z, a debugger), here or on another machine, let it go on (fg,"
     " kill -CONT) or end it"
 )
+IN_A_CLUSTER = "; or GlusterFS is moving the file: gluster volume status VOLUME tasks"
 
 
 @define(eq=False)
@@ -36,6 +37,7 @@ class LongWaits:
 
     client: Translator
     server: str
+    in_cluster: bool = False
     _waiting: dict[Pending, tuple[float, str]] = field(init=False, factory=dict)
     """The requests that no warning has named yet, the oldest first: since when each waits, and for what."""
     _watching: bool = field(init=False, default=False)
@@ -63,7 +65,8 @@ class LongWaits:
                 self._told_at = clock.monotonic()
                 self._waiting.clear()
                 where = f"{self.client.name} ({self.server})"
-                log.warning("waiting for another program, which has locked %s on %s: %s", subject, where, ADVICE)
+                advice = ADVICE + (IN_A_CLUSTER if self.in_cluster else "")
+                log.warning("waiting for another program, which has locked %s on %s: %s", subject, where, advice)
         self._watching = False
 
 

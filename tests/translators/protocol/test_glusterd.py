@@ -3,6 +3,7 @@
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import pairwise
 from pathlib import Path
 
 import anyio
@@ -17,7 +18,9 @@ from volgraph.fetching import fetched
 from volgraph.graph import Buffer, Call, Graph, Loc, Seams, State, XattropKind, link
 from volgraph.graph.network import Connection
 from volgraph.health import health_of
+from volgraph.keeping.states import tell_states
 from volgraph.opening import Opened
+from volgraph.shell_words import SpecWords
 from volgraph.testing.time.loop import run
 from volgraph.testing.time.network import SimNetwork
 from volgraph.testing.time.seams import simulated
@@ -293,6 +296,21 @@ def test_a_brick_that_is_added_takes_part_and_files_stay_open_and_locked(backend
             assert await volume.read_bytes("/before") == b"2"
             assert len(volume.graph.find(Client)) == 3
             assert sorted(await volume.listdir("/")) == ["after", "before"]
+
+    on_simulated_time(test, backend)
+
+
+def test_no_outage_is_logged_when_a_brick_is_added(backend: str, caplog: pytest.LogCaptureFixture) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1, 2), cluster.opened() as volume:
+            volume.graph.tasks.start_daemon(tell_states(volume.graph, SpecWords("m.vol")))
+            await anyio.sleep(2)
+            cluster.change(mirror_of(0, 1, 2))
+            await anyio.sleep(10)
+            volume.graph.node_changed()
+            await anyio.sleep(1)
+            assert len(volume.graph.find(Client)) == 3
+            assert "is down" not in caplog.text
 
     on_simulated_time(test, backend)
 
@@ -646,7 +664,32 @@ def test_a_brick_that_does_not_let_a_machine_in_is_named_with_the_option_that_do
             await client.graph.heard_from_top(10)
             assert client.way_back == (
                 "to let this machine in, name it: gluster volume set photos auth.allow LIST, with the address"
-                "; auth.reject must not name it"
+                "; auth.reject must not name it; if server.allow-insecure was off: stop and start the volume"
             )
+
+    run(main, 1, backend)
+
+
+def test_a_brick_that_has_refused_a_machine_is_asked_again_soon_and_then_seldom(backend: str) -> None:
+    """An administrator mends `auth.allow` while the brick runs."""
+
+    async def main() -> None:
+        network = SimNetwork(1)
+        server = Server(
+            "server", [Memory("brick")], listen_port=49152, auth_login={"brick": "u"}, auth_password={"u": "p"}
+        )
+        asked: list[float] = []
+
+        def accept(link: Connection) -> Glusterd:
+            asked.append(anyio.current_time())
+            return Glusterd(link, NO_VOLUME, False, {}, 49152)
+
+        await network.at("server").listen("*", 24007, accept)
+        client = Client("photos-client-0", remote_host="server", remote_subvolume="brick")
+        async with Graph(server, Seams(network=network.at("server"))), Graph(client, simulated(1, "client", network)):
+            await anyio.sleep(300)
+        pauses = [round(later - earlier) for earlier, later in pairwise(asked)]
+        assert pauses[0] == round(client.reconnect_interval)
+        assert pauses[-2:] == [60, 60]
 
     run(main, 1, backend)
