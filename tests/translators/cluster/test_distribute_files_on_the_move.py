@@ -341,6 +341,22 @@ async def test_a_lock_is_given_back_where_it_was_taken() -> None:
         await bench.gates[0].lk(OTHER, Fd(gfid, os.O_RDWR), LockCommand.SET, THEIRS)
 
 
+@pytest.mark.parametrize("state", LEFT)
+async def test_an_inner_lock_is_given_back_where_it_was_taken(state: str) -> None:
+    """GlusterFS would wait for ever to remove the file from its old place."""
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await bench.top.inodelk(bench.call, "a", Loc(gfid), LockCommand.SET, WHOLE)
+        await move(bench, name, gfid, state)
+        assert await text_of(bench, held) == TEXT
+        await bench.top.inodelk(bench.call, "a", Loc(gfid), LockCommand.SET, Flock(LockType.UNLOCK))
+
+        assert not bench.top._inner_locks._taken
+        if state != "7 gone":
+            await bench.gates[0].inodelk(OTHER, "a", Loc(gfid), LockCommand.SET, THEIRS)
+
+
 async def test_an_inner_lock_follows_a_file_that_has_left() -> None:
     async with distributed() as bench:
         name, gfid = await a_file(bench)

@@ -16,6 +16,7 @@ how objects are found
 
 how they are used
     using                a call follows a file that moves
+    inner_locks          a lock is given back where it was taken
     everywhere           attributes of directories
     listing              the names of all children
 

@@ -65,6 +65,7 @@ from .children import OWN_PREFIX, Children
 from .copies import ABSENT
 from .directories import child_that_counts
 from .finding import find, found_by_gfid, place_of
+from .inner_locks import InnerLocks
 from .listing import PAGE_BYTES, Listing
 from .name_hash import RSYNC_NAMES
 from .room import Room
@@ -158,6 +159,7 @@ class Distribute(Translator):
     )
 
     dht: Children = attrs.field(init=False, repr=False)
+    _inner_locks: InnerLocks = attrs.field(init=False, factory=InnerLocks, repr=False)
     _waits_for_children: bool = attrs.field(init=False, default=True, repr=False)
     """True until each child has said whether it is up, or `FIRST_WORD_SECONDS` are over."""
 
@@ -463,7 +465,12 @@ class Distribute(Translator):
 
     async def inodelk(self, call: Call, domain: str, loc: Loc, command: LockCommand, flock: Flock) -> Acknowledged:
         at = Loc(loc.gfid)
-        return await self._at_holder(call, at, lambda child: child.inodelk(call, domain, at, command, flock))
+        if flock.type == LockType.UNLOCK and await self._inner_locks.give_back(call, domain, at, command, flock):
+            return Acknowledged()
+        if flock.type == LockType.UNLOCK or command == LockCommand.GET:
+            return await self._at_holder(call, at, lambda child: child.inodelk(call, domain, at, command, flock))
+        take = self._inner_locks.take
+        return await self._at_holder(call, at, lambda child: take(child, call, domain, at, command, flock))
 
     async def finodelk(self, call: Call, domain: str, fd: Fd, command: LockCommand, flock: Flock) -> Acknowledged:
         return await self.inodelk(call, domain, Loc(fd.gfid), command, flock)
@@ -482,6 +489,10 @@ class Distribute(Translator):
     def forget(self, gfid: Gfid) -> None:
         self.dht.known.forget(gfid)
         super().forget(gfid)
+
+    def disconnect(self, client: str) -> None:
+        self._inner_locks.disconnected(client)
+        super().disconnect(client)
 
 
 def _refuse_read(name: str | None) -> None:
