@@ -13,7 +13,7 @@ count: no heal ends it, and it must not keep the other files from being used.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from typing import TypeAlias
 
 from volgraph.graph import Gfid, Loc, children_first
@@ -22,9 +22,9 @@ from volgraph.graph.missed import LACKED
 
 from ..changelog import Kind
 from ..healing.healing import lacking
-from ..healing.waiting import LOOKED_AT_MAX, is_conflict, marked_copies
+from ..healing.waiting import LOOKED_AT_MAX, is_conflict
 from ..on_record import first_missed
-from ..reads.inspecting import look
+from ..reads.inspecting import copies_of, look
 from ..reads.lookup import lookup
 from ..reads.sure_look import disagree
 from ..replica_set import ReplicaSet
@@ -64,12 +64,14 @@ async def behind_beside_conflicts(afr: ReplicaSet) -> set[int]:
     behind, marked = set[int](), sorted(await afr.healer.marked() or ())
     if len(marked) > LOOKED_AT_MAX:
         return set(afr.copies.up)
-    async with aclosing(marked_copies(afr, marked)) as found:
-        async for gfid, copies in found:
-            if len(copies) < 2 or is_conflict(afr, copies) or behind >= (blamed := lacking(copies)):
-                continue
-            are_joined = direction(copies, Kind.ENTRY, afr.copies.quorum.majority).split
-            behind |= await _behind_in_names(afr, gfid) if are_joined else blamed
+    for gfid in marked:
+        copies = copies_of(afr.copies.keys, await look(afr, afr.copies.own_call(), Loc(gfid)))
+        if len(copies) < 2 or is_conflict(afr, copies) or behind >= (blamed := lacking(copies)):
+            continue
+        are_joined = direction(copies, Kind.ENTRY, afr.copies.quorum.majority).split
+        behind |= await _behind_in_names(afr, gfid) if are_joined else blamed
+        if behind >= afr.copies.up:
+            break
     return behind
 
 
