@@ -14,6 +14,8 @@ import volgraph
 from tests.volgraph.attaching.scene import mirror
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Loc
+from volgraph.healing.ejecting import eject
+from volgraph.translators.cluster.afr.healing import keeping
 
 
 @pytest.fixture
@@ -272,3 +274,94 @@ def test_neither_disk_is_used_alone_once_it_is_seen_that_each_misses_changes(spe
 
     assert main(["heal", spec]) == main(["status", "--check", spec]) == (conflict is not None)
     assert [is_used_alone(alone, disk, tmp_path) for disk in "ab"] == [True, True]
+
+
+@pytest.mark.parametrize("first", ["log", "file", "table"])
+def test_a_decision_is_about_its_path_and_no_neighbour(spec, alone, capsys, first):
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/log", b"start")
+    for disk, day in (("a", b"monday"), ("b", b"tuesday")):
+        with alone(disk) as vol:
+            vol.write_bytes("/log", day)
+            replace_file(vol, day)
+            replace_table(vol, day)
+
+    assert main(["heal", spec]) == 1
+    assert main(["heal", "--resolve", "source=a", f"{spec}:/{first}"]) == 0
+    capsys.readouterr()
+    assert main(["heal", "--info", spec]) == 1
+    assert set(re.findall(r"conflict +/(\w+)", capsys.readouterr().out)) == {"log", "file", "table"} - {first}
+
+    assert main(["heal", "--resolve", "source=b", spec]) == main(["heal", "--versions", "--discard", spec]) == 0
+    paths = {"log": "/log", "file": "/file", "table": "/table/all"}
+    assert files_of(spec) == {path: b"monday" if name == first else b"tuesday" for name, path in paths.items()}
+
+
+@pytest.mark.parametrize("change", [write_file, replace_file])
+def test_eject_names_the_conflict_that_no_heal_ends(spec, alone, change):
+    for disk, day in (("a", b"monday"), ("b", b"tuesday")):
+        with alone(disk) as vol:
+            change(vol, day)
+
+    with volgraph.open_sync(spec) as vol:
+        assert vol.heal().split_brain
+        with pytest.raises(OSError, match="a has a version of a file that is in conflict: first decide it"):
+            vol._portal.call(eject, vol.graph, "a")
+
+
+def test_a_decision_that_finds_no_room_names_the_disk_and_is_typed_again(spec, alone, capsys, monkeypatch):
+    async def full(*args):
+        raise OSError(errno.ENOSPC, "full")
+
+    for disk, day in (("a", b"monday"), ("b", b"tuesday")):
+        with alone(disk) as vol:
+            write_file(vol, day)
+    resolve = ["heal", "--resolve", "source=a", f"{spec}:/file"]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(keeping, "_copy", full)
+        assert main(resolve) == 1
+
+    assert re.search("^b has no room: .*; then type this again$", capsys.readouterr().out, re.MULTILINE)
+    assert main(resolve) == 0
+
+
+class TestBelowAUnify:
+    """The names are on a third disk, which is always there."""
+
+    @pytest.fixture
+    def spec(self, tmp_path):
+        spec = mirror(tmp_path)
+        (tmp_path / "names").mkdir()
+        with open(spec, "a") as file:
+            file.write("volume names\n type storage/posix\n option directory names\nend-volume\n")
+            file.write("volume pool\n type cluster/unify\n option namespace names\n subvolumes mirror\nend-volume\n")
+        with volgraph.open_sync(spec) as vol:
+            vol.write_bytes("/file", b"start")
+            vol.mkdir("/table")
+        return spec
+
+    @pytest.mark.parametrize("discard", [[], ["--discard"]])
+    @pytest.mark.parametrize(("winner", "loser"), ["ab", "ba"])
+    def test_the_file_that_is_chosen_is_the_one_that_is_read(self, spec, alone, winner, loser, discard):
+        for disk in "ab":
+            with alone(disk) as vol:
+                replace_file(vol, disk.encode())
+
+        assert main(["heal", spec]) == 1
+        assert main(["heal", "--resolve", f"source={winner}", *discard, f"{spec}:/file"]) == 0
+        assert main(["heal", spec]) == 0
+
+        files = files_of(spec)
+        assert files.pop("/file") == winner.encode()
+        assert list(files.values()) == ([] if discard else [loser.encode()])
+
+    def test_of_two_folders_the_one_that_was_made_last_has_the_name(self, spec, alone, capsys):
+        for disk in "ab":
+            with alone(disk) as vol:
+                replace_table(vol, disk.encode())
+
+        main(["heal", spec])
+
+        assert "0 in conflict" in capsys.readouterr().out
+        assert files_of(spec)["/table/all"] == b"b"

@@ -235,7 +235,7 @@ async def heal(args: argparse.Namespace) -> int:
         print(line)
     if not args.info and (count := versions_among(report.healed)):
         print(f"{count:,} kept beside as another version. To list all such: {words.command('heal', '--versions')}")
-    for line in _what_helps(report, away, words):
+    for line in _what_helps(report, away, words, "heal again" if args.resolve is None else "type this again"):
         print(printable(line))
     for line in missing_lines(missing, words):
         print(line)
@@ -289,8 +289,8 @@ async def _namespaces_built(args: argparse.Namespace, where: VolumePath) -> list
     return [each for each in found if each.kind in ("adopted", "empty")]
 
 
-def _what_helps(report: HealReport, away: Sequence[str], words: SpecWords) -> Iterator[str]:
-    """What a person does about the disks before the next heal."""
+def _what_helps(report: HealReport, away: Sequence[str], words: SpecWords, go_on: str = "heal again") -> Iterator[str]:
+    """What a person does about the disks before the next heal. `go_on`: what follows when there is room."""
     if report.split_brain and away:
         yield f"before you decide, bring back {', '.join(away)}: a copy that is away may have the right version"
     if unwritable := _that_say(report, errno.EROFS):
@@ -304,7 +304,7 @@ def _what_helps(report: HealReport, away: Sequence[str], words: SpecWords) -> It
         )
     if full := _that_say(report, errno.ENOSPC, errno.EDQUOT):
         room = words.command("rm", path="/PATH")
-        yield f"{', '.join(full)} has no room: make some first, such as by {room}; then heal again"
+        yield f"{', '.join(full)} has no room: make some first, such as by {room}; then {go_on}"
 
 
 def _has_damage(report: HealReport) -> bool:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from volgraph.graph import Graph, Translator, children_first, fail
 
 from ..attaching import owner_of
+from .conflicts import over_names
 from .decisions import children_of_mirrors, children_of_unifies, unknown
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ async def eject(graph: Graph, name: str, undo: bool = False) -> list[str]:
 async def _require_whole_copy(afr: Afr, leaving: Translator) -> None:
     """EBUSY: without this copy the mirror would be down, or lack what only this copy has."""
     from volgraph.translators.cluster.afr.healing.healing import lacking
-    from volgraph.translators.cluster.afr.healing.waiting import marked_copies
+    from volgraph.translators.cluster.afr.healing.waiting import is_conflict, marked_copies
 
     copies = afr.copies
     if copies.index[leaving] not in copies.up:  # the mirror works without it already
@@ -63,12 +64,17 @@ async def _require_whole_copy(afr: Afr, leaving: Translator) -> None:
     if not others or not copies.quorum.met(others):
         raise fail(errno.EBUSY, f"{afr.name} needs {leaving.name}: too few other copies are up (volgraph status)")
     whole = others - copies.unfilled - afr.suspects.children - copies.keys.arbiters
-    async for _, found in marked_copies(afr, sorted(await afr.crawler.candidates(False))):
+    marked, has_conflict = sorted(await afr.crawler.candidates(False)), False
+    async for _, found in marked_copies(afr, marked):
         whole -= lacking(found)
+        has_conflict = has_conflict or is_conflict(afr, found)
     if any(others.isdisjoint(range(number)) for number in afr.wanted_copies.numbers):
         more = "option replicate can ask for more copies of them, and volgraph heal makes these"
         raise fail(errno.EBUSY, f"only {leaving.name} has the bytes of some files: {more}")
     if any(whole.isdisjoint(range(number)) for number in afr.wanted_copies.numbers):
+        if has_conflict or await over_names(afr, marked):
+            decide = "first decide it: volgraph heal --info lists the commands"
+            raise fail(errno.EBUSY, f"{leaving.name} has a version of a file that is in conflict: {decide}")
         names = " and ".join(copies.name_of(child) for child in sorted(others))
         raise fail(errno.EBUSY, f"only {leaving.name} has everything: first let volgraph heal complete {names}")
 

@@ -82,6 +82,8 @@ async def _heal(
     lacking = await make_way_for_copies(volume.graph, verify) if None in rounds.names else []
     with rounds.hearing_others():
         report = await rounds.run(verify or bool(lacking))
+        if rounds.decided_names:
+            await _let_unify_follow(rounds.decided_names)
         if decided and None not in rounds.names and any(MOVED_ELSEWHERE in item.reason for item in report.pending):
             await _put_in_place(rounds, report)
     for pool in lacking if report.clean else ():
@@ -89,7 +91,9 @@ async def _heal(
     await _let_unify_heal(volume)
     if report.clean and volume.graph.top.state is State.DOWN:  # nothing was healed, as no mirror is up
         await volume.stat("/")
-    return without_waiting_for_decisions(await with_paths(volume.graph, report))
+    report = without_waiting_for_decisions(await with_paths(volume.graph, report))
+    report.split_brain = [item for item in report.split_brain if not decided or rounds.is_goal(item.gfid)]
+    return report
 
 
 async def _put_in_place(rounds: Rounds, report: HealReport) -> None:
@@ -120,6 +124,9 @@ class Rounds:
     others: list[HealReport] = field(init=False, factory=list)
     """What the background healer, or another caller, has healed meanwhile."""
 
+    decided_names: list[tuple[Afr, Loc]] = field(init=False, factory=list)
+    """The names at which the copies had different objects, in the directories that a person has decided about."""
+
     def __attrs_post_init__(self) -> None:
         self.names = dict(self.goals)
 
@@ -147,7 +154,7 @@ class Rounds:
         others, self.others = self.others, []
         known = set(map(id, own))
         healed = [item for report in others for item in report.healed if id(item) not in known]
-        return [item for item in healed if None in self.names or item.gfid in self.names]
+        return [item for item in healed if self.is_goal(item.gfid)]
 
     async def list_conflicts(self) -> None:
         """Find what a person has decided about, without comparing everything else."""
@@ -155,7 +162,13 @@ class Rounds:
             asked = [gfid for gfid in self.names if gfid is not None]
             listed = await explained(self.graph, {afr.name: await afr.pending()}, asked)
             found = [item.gfid for item in listed.split_brain]
-            self.conflicts[afr.name] = [gfid for gfid in found if None in self.names or gfid in self.names]
+            self.conflicts[afr.name] = list(filter(self.is_goal, found))
+            self.decided_names += [
+                (afr, Loc(parent=item.gfid, name=conflict.name))
+                for item in listed.split_brain
+                for conflict in item.conflicts
+                if conflict.name and item.gfid in self.conflicts[afr.name]
+            ]
 
     async def run(self, verify: bool) -> HealReport:
         from volgraph.translators.cluster.afr.healing.report import HealReport
@@ -206,7 +219,11 @@ class Rounds:
             note(await afr.heal(gfid, True, policy, self.names.get(gfid, b""), healed, pace))
         for goal, name in self.goals:
             note(await afr.heal(goal, compare or bool(name), policy if compare else None, name, healed, pace))
-        self.conflicts[afr.name] = list(known)
+        self.conflicts[afr.name] = [gfid for gfid in known if policy is None or self.is_goal(gfid)]
+
+    def is_goal(self, gfid: Gfid) -> bool:
+        """Other objects are healed on the way, such as the directory of a file. No decision is about them."""
+        return None in self.names or gfid in self.names
 
     def _is_wanted(self, item: HealItem) -> bool:
         """False for the other names of a directory in which a person decides about one name."""
@@ -260,6 +277,21 @@ async def _is_in_conflict(graph: Graph, place: Loc) -> bool:
     """A unify cannot enter a name at which the copies of its mirror differ, so the volume does not show it."""
     outcomes = await fan_out(mirrors_up(graph), Translator.lookup, Call(pid=-1), place)
     return any(outcome.errno == errno.EIO for outcome in outcomes)
+
+
+async def _let_unify_follow(decided: Sequence[tuple[Afr, Loc]]) -> None:
+    """Before any lookup through a unify: that would undo the decision."""
+    from volgraph.translators.cluster.unify import Unify
+    from volgraph.translators.cluster.unify.decided_below import follow_decision
+
+    for afr, loc in decided:
+        child: Translator = afr
+        while len(child.parents) == 1 and not isinstance(child.parents[0], Unify):
+            child = child.parents[0]
+        for pool in child.parents:
+            if isinstance(pool, Unify) and child in pool.members.children:
+                with suppress(OSError):  # it is still in conflict, or only the mirror has it
+                    await follow_decision(pool.members, child, loc)
 
 
 async def _let_unify_heal(volume: VolumeAttributes) -> None:

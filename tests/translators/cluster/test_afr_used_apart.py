@@ -198,8 +198,9 @@ class Mirror:
         await self._all_back()
         report = self.report = await self.afr.heal(full=self.was_changed_by_hand)
         if report.split_brain:
+            # One file may have two contents, and the way to one conflict may lead through another one.
             of_names = all(conflict.name for item in report.split_brain for conflict in item.conflicts)
-            assert not (of_names and await self._hidden_by_other_conflicts())  # one file may have two contents
+            assert not (of_names and len(report.split_brain) == 1 and await self._hidden_by_other_conflicts())
             report = await self.afr.heal(full=self.was_changed_by_hand, policy=Policy(source=f"b{winner}"))
         assert report.clean, report
         assert all(self.on(copy) == self.on(0) for copy in range(len(self.switches)))

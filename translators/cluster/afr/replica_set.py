@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property
 from typing import Any, Protocol
@@ -139,10 +139,15 @@ class ReplicaSet(AfrSettings):
     @property
     def below_another(self) -> bool:
         """True if there is an afr above this one."""
+        return any(isinstance(node, ReplicaSet) for node in self._nodes_above())
+
+    @property
+    def below_a_unify(self) -> bool:
+        """Then the namespace of the unify says what stands at a name."""
+        return any(hasattr(node, "namespace") for node in self._nodes_above())
+
+    def _nodes_above(self) -> Iterator[Translator]:
         above = list(self.parents)
         while above:
-            node = above.pop()
-            if isinstance(node, ReplicaSet):
-                return True
+            yield (node := above.pop())
             above += node.parents
-        return False

@@ -50,6 +50,7 @@ when a child or the namespace was replaced
     found_by_fsck        and those that fsck has put into lost+found
     adopting             what only a child has is entered into the namespace
     saved_anew           and so is a file that a person has saved anew on its disk
+    decided_below        and one that a person has chosen in a mirror below
 
 what an afr above a unify asks for
     missed               the record of what other copies missed

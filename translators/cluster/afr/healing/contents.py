@@ -81,7 +81,7 @@ async def heal_data(healing: Healing, found: Callable[[Gfid], None]) -> bool:
         return False
     await doubt_restored_marks(healing)
     judged = healing.directed(Kind.DATA)
-    may_choose = healing.run.resolving and healing.copies
+    may_choose = healing.resolving and healing.copies
     if judged.split and healing.stand_ins and healing.away and not may_choose:
         raise NotNow(f"{healing.names(healing.away)} must be up first: no copy here has all bytes")
     require_time(healing, judged)
@@ -125,7 +125,7 @@ async def _decided(healing: Healing, found: Callable[[Gfid], None]) -> Direction
     One that a heal has made on a new disk has no version either, unless it is the only whole one.
     """
     incomplete = frozenset(child for child, copy in healing.copies.items() if any(copy.record.incomplete))
-    if incomplete and healing.away and not healing.run.resolving:
+    if incomplete and healing.away and not healing.resolving:
         raise NotNow(f"{healing.names(healing.away)} must be up first: only a part is on {healing.names(incomplete)}")
     unfilled = await _not_filled_yet(healing)
     whole = (healing.copies.keys() - incomplete - unfilled) or frozenset(filter(healing.has_version, unfilled))
@@ -137,7 +137,7 @@ async def _decided(healing: Healing, found: Callable[[Gfid], None]) -> Direction
         why = NOWHERE_WHOLE
     elif compared.alike:
         return Direction(frozenset(files), healing.without_version)
-    elif not healing.run.resolving and (edited := await copies_that_count(healing, compared.groups)):
+    elif not healing.resolving and (edited := await copies_that_count(healing, compared.groups)):
         return Direction(edited, frozenset(files) - edited)
     else:
         alone = f", {healing.names(compared.alone)} alone" if compared.alone else ""
@@ -148,7 +148,7 @@ async def _decided(healing: Healing, found: Callable[[Gfid], None]) -> Direction
     if not nowhere_whole:
         healing.afr.files.decided(healing.gfid, right)
     for group in compared.groups:
-        if group != right and not healing.run.policy.discard:
+        if group != right and not healing.policy.discard:
             found(await keep_bytes_beside(healing, min(group)))
     others = frozenset(files) - right
     await healing.was_held_by_the_others(Stood.of(files[min(others or right)]))
@@ -482,7 +482,7 @@ async def heal_metadata(healing: Healing, found: Callable[[Gfid], None]) -> bool
     2. Some copies are not blamed, and all outcomes are known: these copies.
     3. Some copies are not blamed, but an outcome is unknown: the first of them.
     """
-    if healing.compares or healing.run.resolving:
+    if healing.compares or healing.resolving:
         await examine_target(healing, found)
         await examine_attributes(healing)
     if not healing.marked(Kind.METADATA):

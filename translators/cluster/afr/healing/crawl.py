@@ -326,6 +326,7 @@ class Crawler:
         def new_run() -> WholeRun:
             usual = Policy.parse(self.afr.favorite_child_policy, [child.name for child in self.afr.children])
             run = WholeRun(thorough=full, policy=policy or usual, resolving=policy is not None, name=name, told=told)
+            run.about, run.usual_policy = gfid, usual
             run.may_soon_end, run.is_asked_for = may_soon_end, waits_for_others
             run.pauses = iter(OTHERS_SECONDS if waits_for_others else ())
             run.pace, run.at_work, run.listed = pace, self.at_work if gfid is None else None, listed

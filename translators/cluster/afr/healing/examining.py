@@ -196,7 +196,7 @@ async def examine_target(healing: Healing, found: Callable[[Gfid], None]) -> Non
         agreed = next((group for group in groups if complete and complete <= group), None)
         right = agreed or choose(healing, groups, "the copies have different targets")
         for child in sorted(healing.copies.keys() - right):
-            found(await replace_symlink(healing, child, target_on[min(right)], healing.run.policy.discard))
+            found(await replace_symlink(healing, child, target_on[min(right)], healing.policy.discard))
         await healing.inspect()
         healing.require_all()  # a program may have removed the object since
 
@@ -237,7 +237,7 @@ async def _changed_access(healing: Healing) -> frozenset[int] | None:
     """The copies whose mode or owner was changed on the disk itself, if the attributes differ in nothing else. None:
     they do, or it is not known which copy was changed."""
     copies, first = sorted(healing.copies), min(healing.copies)
-    if healing.right or healing.run.resolving or not healing.copies[first].iatt.is_file:
+    if healing.right or healing.resolving or not healing.copies[first].iatt.is_file:
         return None
     if any(_other_difference(healing, first, child) for child in copies):
         return None

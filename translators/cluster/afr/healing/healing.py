@@ -132,8 +132,12 @@ class Run:
     """The rule that decides conflicts; an empty one decides none."""
     resolving: bool = False
     """A person has just given this rule. Then attributes are compared, too, as no mark tells of a conflict in them."""
+    about: Gfid | None = None
+    """The one object that the person has decided about; None: all."""
     name: bytes = b""
-    """The one name in a directory that the rule decides; empty: all names."""
+    """The one name in that directory that the rule decides; empty: all names."""
+    usual_policy: Policy = field(factory=Policy)
+    """The rule of the spec, for all else that is healed on the way."""
     names: dict[Gfid, tuple[Gfid, bytes]] = field(factory=dict)
     """Where the objects of the healed directories stand: the directory, and the name in it."""
     with_two_places: set[Gfid] = field(factory=set)
@@ -244,6 +248,17 @@ class Healing:
         return Loc(self.gfid)
 
     @property
+    def resolving(self) -> bool:
+        """Has a person just decided about what is healed now? Not about the directory of a file that is decided: that
+        is healed because the version that loses gets a name in it."""
+        run = self.run
+        return run.resolving and run.about in (None, self.gfid) and (not run.name or self.kind is Kind.ENTRY)
+
+    @property
+    def policy(self) -> Policy:
+        return self.run.usual_policy if self.run.resolving and not self.resolving else self.run.policy
+
+    @property
     def strays(self) -> dict[tuple[int, Gfid], Loc]:
         return self.run.strays
 
@@ -257,10 +272,10 @@ class Healing:
         If no version is on a quorum of the copies that are here, a child that is away has taken part in a change. Then
         only a person may choose: the option would choose an old version for all who read.
         """
-        if self.away and not self.run.resolving and not any(map(self.afr.copies.quorum.met, groups)):
+        if self.away and not self.resolving and not any(map(self.afr.copies.quorum.met, groups)):
             raise Undecided(f"the right one may be on {self.names(self.away)}, which cannot be asked now")
         names = [child.name for child in self.afr.children]
-        return self.run.policy.choose(versions, groups, names, self.afr.seams.clock.time_ns())
+        return self.policy.choose(versions, groups, names, self.afr.seams.clock.time_ns())
 
     def conflict(self, reason: str) -> SplitBrain:
         """The error for an object of which no copy is known to be right. It lists all versions."""

@@ -210,7 +210,7 @@ class Judge:
 
         A copy on which a heal has found the directory at a wrong place already does not count: that heal may have moved
         it, which is its latest change."""
-        names, policy, gfid = self.healing.afr.children, self.healing.run.policy, iatt.gfid
+        names, policy, gfid = self.healing.afr.children, self.healing.policy, iatt.gfid
         for source in sorted(set(self.healing.members) - {child}):
             other = await self.healing.found_on(source, gfid)
             if other is None or policy.source == names[child].name or (source, gfid) in self.healing.strays:
@@ -374,10 +374,10 @@ class Judge:
         if chosen := not other.isdisjoint(versions):
             first = self._chosen(name, versions)
             merged, other = await self._compared(first, holding, competitors)
-            other = frozenset() if healing.run.policy.discard else other
+            other = frozenset() if healing.policy.discard else other
         by = holders_of(first, holding)
         # The policy may have sent the other directory back to the place from which it was moved here.
-        chosen = chosen or any(healing.name(child) == healing.run.policy.source for child in by & competitors)
+        chosen = chosen or any(healing.name(child) == healing.policy.source for child in by & competitors)
         apart = frozenset([child for child in merged if await self._has_own_past(name, child, holding, first)])
         return Decision(first, by, beside=other | apart, merged=merged - apart, chosen=chosen)
 

@@ -54,10 +54,16 @@ async def keep_bytes_beside(healing: Healing, child: int) -> Gfid:
     which has to be healed, because the other copies lack the name. ENOSPC: nothing has changed."""
     place = await healing.place_on(child)
     parent, iatt = Loc(place.parent), healing.copies[child].iatt
-    async with _copied(healing, child, parent, iatt, healing.afr.seams.new_gfid()) as unfinished:
-        beside = Loc(parent=place.parent, name=await _free_name(healing, child, place))
-        await _owe_name(healing, child, beside)
-        await healing.child(child).rename(healing.call, unfinished, beside)
+    try:
+        async with _copied(healing, child, parent, iatt, healing.afr.seams.new_gfid()) as unfinished:
+            beside = Loc(parent=place.parent, name=await _free_name(healing, child, place))
+            await _owe_name(healing, child, beside)
+            await healing.child(child).rename(healing.call, unfinished, beside)
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        what = f"its version of {iatt.size:,} bytes is not kept beside on {healing.name(child)}"
+        raise OSError(error.errno, f"{what}: {os.strerror(error.errno)}") from error
     healing.afr.copies.ask_again(place.parent)
     return place.parent
 

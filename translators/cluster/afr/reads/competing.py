@@ -3,6 +3,8 @@
 A program has replaced a file or a directory on one copy. On the other copy a program has changed it, or replaced it,
 too. Nothing tells which came last, so either may be the old version: it is a conflict, like a file that was written on
 both. That cannot happen if any two quorums share a child.
+
+Below a unify it is no conflict: the namespace has seen both changes, and says which object has the name.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from .listing import inside
 
 async def competing(afr: ReplicaSet, directory: Gfid, name: bytes, holding: Mapping[int, Iatt]) -> frozenset[int]:
     """The copies that have missed a change of this name, and hold such a version. `holding`: what each has there."""
-    if afr.copies.quorum.overlaps or len({iatt.gfid for iatt in holding.values()}) < 2:
+    if afr.copies.quorum.overlaps or len({iatt.gfid for iatt in holding.values()}) < 2 or afr.below_a_unify:
         return frozenset()
     missed, found = await missed_at(afr, afr.copies.own_call(), directory, name), set[int]()
     for child in sorted(holding.keys() - afr.copies.unfilled):
