@@ -341,20 +341,20 @@ class TestBelowAUnify:
             vol.mkdir("/table")
         return spec
 
-    @pytest.mark.parametrize("discard", [[], ["--discard"]])
+    @pytest.mark.parametrize("flags", [[], ["--discard"], ["--verify"]])
     @pytest.mark.parametrize(("winner", "loser"), ["ab", "ba"])
-    def test_the_file_that_is_chosen_is_the_one_that_is_read(self, spec, alone, winner, loser, discard):
+    def test_the_file_that_is_chosen_is_the_one_that_is_read(self, spec, alone, winner, loser, flags):
         for disk in "ab":
             with alone(disk) as vol:
                 replace_file(vol, disk.encode())
 
         assert main(["heal", spec]) == 1
-        assert main(["heal", "--resolve", f"source={winner}", *discard, f"{spec}:/file"]) == 0
+        assert main(["heal", "--resolve", f"source={winner}", *flags, f"{spec}:/file"]) == 0
         assert main(["heal", spec]) == 0
 
         files = files_of(spec)
         assert files.pop("/file") == winner.encode()
-        assert list(files.values()) == ([] if discard else [loser.encode()])
+        assert list(files.values()) == ([] if "--discard" in flags else [loser.encode()])
 
     def test_of_two_folders_the_one_that_was_made_last_has_the_name(self, spec, alone, capsys):
         for disk in "ab":

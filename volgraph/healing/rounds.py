@@ -77,8 +77,10 @@ async def _heal(
 
     await volume._caller.look_for_disks()
     rounds = Rounds(volume.graph, await _goals(volume, path, bool(decided)), decided, progress, rate)
-    if decided and not verify:
+    if decided:
         await rounds.list_conflicts()
+    if verify:  # the comparison meets each conflict itself
+        rounds.conflicts.clear()
     lacking = await make_way_for_copies(volume.graph, verify) if None in rounds.names else []
     with rounds.hearing_others():
         report = await rounds.run(verify or bool(lacking))
