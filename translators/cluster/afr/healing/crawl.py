@@ -489,9 +489,8 @@ class Crawler:
             up = sorted(self.afr.copies.up)
 
     async def _beside_conflicts(self, run: WholeRun, gfids: set[Gfid]) -> set[Gfid]:
-        """Those of these objects that do not wait for a person's decision: no path leads to them before they have a
-        place. No decision helps an object that is not below a name in conflict, nor directories that were each moved
-        into the other."""
+        """The objects that get their place now, though conflicts wait: until then no path leads to them. These are all
+        that are not below a name in conflict, and directories that were each moved into the other."""
         if any(gfid not in run.outcome or run.outcome[gfid][0] is not Result.SPLIT for gfid in run.hindered):
             return set()
         names = {(gfid, each.name) for gfid in run.hindered for each in run.outcome[gfid][1].conflicts}

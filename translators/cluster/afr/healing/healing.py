@@ -249,8 +249,8 @@ class Healing:
 
     @property
     def resolving(self) -> bool:
-        """Has a person just decided about what is healed now? Not about the directory of a file that is decided: that
-        is healed because the version that loses gets a name in it."""
+        """Has a person just decided about what is healed now? A decision about a file also heals its directory, and
+        must not decide the other conflicts there."""
         run = self.run
         return run.resolving and run.about in (None, self.gfid) and (not run.name or self.kind is Kind.ENTRY)
 
