@@ -7,7 +7,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -42,7 +42,9 @@ WORDS = {
 }
 LOCAL_BOUNDS = {"create": 1.0, "stat": 0.4, "read": 0.75, "rename": 0.7, "unlink": 0.65, "large": 1.0}
 """How much of GlusterFS's time each may take."""
-SERVED_BOUNDS = {"create": 1.5, "stat": 1.25, "rename": 1.6, "unlink": 2.0}
+SERVED_BOUNDS = {"create": 0.95, "stat": 1.25, "rename": 0.75, "unlink": 0.75}
+"""On servers of volgraph `eager-entry-lock` is on, unless the spec says otherwise."""
+NOT_EAGER_BOUNDS = {"create": 1.5, "rename": 1.6, "unlink": 2.0}
 CROWDED_BOUNDS = {"create": 1.0, "stat": 0.5}
 CLUSTER_BOUNDS = {"create": 2.2, "stat": 2.2, "rename": 2.2, "unlink": 2.2, "large": 1.0}
 CROWDED_CLUSTER_BOUNDS = {"create": 1.0, "stat": 1.0}
@@ -92,20 +94,22 @@ async def served_paths(scale: Scale) -> Table:
     with TemporaryDirectory(prefix="volgraph-bench-") as folder, ExitStack() as servers:
         here = Path(folder)
         remotes = [servers.enter_context(our_server(here, name)).remote for name in ("near", "far")]
-        alone, crowd, missing = None, None, ""
+        volfile, missing = None, ""
         try:
             volfile = servers.enter_context(served_replicate(here))
-            alone = Contender(theirs(volfile, here / "gfapi.log"))
-            crowd = Contender(theirs(volfile, here / "gfapi.log", CALLERS))
         except Missing as reason:
             missing = str(reason).removeprefix("NOT RUN: ")
-        async with AsyncExitStack() as opened:
-            vol = await opened.enter_async_context(volgraph.open(served_mirror(remotes)))
-            ours, many = Contender(by_volume(vol)), Contender(by_volume(vol, CALLERS))
-            await by_turns(scale.fewer(4), ours, alone)
-            await by_turns(scale.fewer(4), many, crowd)
-    rows = rows_of(SERVED_BOUNDS, "", ours, alone, missing)
-    rows += rows_of(CROWDED_BOUNDS, f", {CALLERS} callers", many, crowd, missing)
+        rows = []
+        for how, eager, callers, bounds in (
+            ("", "auto", 1, SERVED_BOUNDS),
+            (f", {CALLERS} callers", "auto", CALLERS, CROWDED_BOUNDS),
+            (", eager-entry-lock off", "off", 1, NOT_EAGER_BOUNDS),
+        ):
+            peer = volfile and Contender(theirs(volfile, here / "gfapi.log", callers))
+            async with volgraph.open(served_mirror(remotes, eager)) as vol:
+                ours = Contender(by_volume(vol, callers))
+                await by_turns(scale.fewer(4), ours, peer)
+            rows += rows_of(bounds, how, ours, peer, missing)
     about = "the same over two served bricks, against GlusterFS's over two glusterfsd (wall time)"
     return Table("served paths", about, "wall", rows)
 
@@ -124,13 +128,21 @@ async def cluster_paths(scale: Scale) -> Table:
         volume = cluster.volume("bench", "replica", "2", bricks=4)
         volfile = here / "bench.vol"
         volfile.write_text(volume.volfile)
+        eager, replicate = here / "eager.vol", "type cluster/replicate\n"
+        eager.write_text(volume.volfile.replace(replicate, f"{replicate}option eager-entry-lock on\n"))
         rows = []
-        for callers, bounds in ((1, CLUSTER_BOUNDS), (CALLERS, CROWDED_CLUSTER_BOUNDS)):
+        for how, spec, callers, bounds in (
+            ("", volume.url, 1, CLUSTER_BOUNDS),
+            (f", {CALLERS} callers", volume.url, CALLERS, CROWDED_CLUSTER_BOUNDS),
+            (", eager-entry-lock on", str(eager), 1, {"unlink": CLUSTER_BOUNDS["unlink"]}),
+            (f", the same, {CALLERS} callers", str(eager), CALLERS, {"create": CROWDED_CLUSTER_BOUNDS["create"]}),
+        ):
             peer = Contender(theirs(volfile, here / "gfapi.log", callers))
-            async with volgraph.open(volume.url) as vol:
-                ours = Contender(by_volume(vol, callers))
+            async with volgraph.open(spec) as vol:
+                turn = by_volume(vol, callers)
+                ours = Contender(turn if spec == volume.url else then_unlocked(vol, turn))
                 await by_turns(scale.fewer(4), ours, peer)
-            rows += rows_of(bounds, f", {callers} callers" if callers > 1 else "", ours, peer, "")
+            rows += rows_of(bounds, how, ours, peer, "")
     return Table("cluster paths", about, "wall", rows)
 
 
@@ -191,6 +203,17 @@ def by_volume(vol: volgraph.Volume, callers: int = 1) -> Callable[[int], Awaitab
     return turn
 
 
+def then_unlocked(vol: volgraph.Volume, turn: Callable[[int], Awaitable[Turn]]) -> Callable[[int], Awaitable[Turn]]:
+    """The event loop stands still during the peer's turn. The peer would wait for ever if the folder stayed locked."""
+
+    async def unlocking(files: int) -> Turn:
+        found = await turn(files)
+        await vol.fsync(FOLDER)
+        return found
+
+    return unlocking
+
+
 async def timed(step: Callable[[int], Awaitable[object]], count: int, callers: int) -> tuple[float, float]:
     """Seconds per call, by the wall clock and in CPU time."""
 
@@ -218,12 +241,12 @@ def theirs(volfile: Path, log: Path, callers: int = 1) -> Callable[[int], Awaita
     return turn
 
 
-def served_mirror(remotes: list[tuple[int, str]]) -> Afr:
+def served_mirror(remotes: list[tuple[int, str]], eager: str = "auto") -> Afr:
     children = [
         Client(name, remote_host="127.0.0.1", remote_port=port, remote_subvolume=subvolume)
         for name, (port, subvolume) in zip(("near", "far"), remotes, strict=True)
     ]
-    return Afr("mirror", children)
+    return Afr("mirror", children, eager_entry_lock=eager)
 
 
 @contextmanager

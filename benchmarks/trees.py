@@ -25,6 +25,7 @@ HEAL_BOUND = 5.0
 async def trees(scale: Scale) -> Table:
     files, missed = max(scale.calls // 4, 1), max(scale.calls * 2 // 3, 1)
     copied, healed, synced, once, plain = Series(), Series(), Series(), Series(), Series()
+    with_sidecar = Series()
     rsync = shutil.which("rsync")
     for _ in range(min(scale.turns, TURNS)):
         with TemporaryDirectory(prefix="volgraph-bench-") as name:
@@ -33,11 +34,7 @@ async def trees(scale: Scale) -> Table:
             fill(folder / "more", missed)
             async with volgraph.open(mirror(folder, "ab")) as vol:
                 copied.add(*await took(vol.copy_in(folder / "tree", "/tree"), files))
-            async with volgraph.open(mirror(folder, "a")) as vol:  # the spec leaves out b, which misses all of this
-                await vol.copy_in(folder / "more", "/missed")
-            async with volgraph.open(mirror(folder, "ab")) as vol:
-                healed.add(*await took(vol.heal(), missed))
-                assert (await vol.pending()).clean
+            healed.add(*await missed_and_healed(folder, "ab", missed))
             if rsync:
                 both = [run(rsync, "-a", f"{folder}/tree", f"{folder}/{goal}", files=files) for goal in ("x", "y")]
                 synced.add(sum(both), 0.0)
@@ -45,12 +42,25 @@ async def trees(scale: Scale) -> Table:
             plain.add(
                 sum(run("cp", "-a", f"{folder}/tree", f"{folder}/{goal}", files=files) for goal in ("v", "w")), 0.0
             )
+            async with volgraph.open(mirror(folder, "cd", "sidecar")):
+                pass
+            with_sidecar.add(*await missed_and_healed(folder, "cd", missed))
     rows = [
         beside(COPY_BOUND, f"copy_in of {files} files", copied, "rsync -a, twice", synced),
         Row(f"copy_in of {files} files, again", copied, "cp -a, twice", plain),
         beside(HEAL_BOUND, f"heal of {missed} files", healed, "rsync -a", once),
+        Row("the same with sidecars, as without root", with_sidecar, "rsync -a", once if rsync else None),
     ]
     return Table("trees", "small files in two local copies, a file, against rsync and cp (wall time)", "wall", rows)
+
+
+async def missed_and_healed(folder: Path, names: str, files: int) -> tuple[float, float]:
+    async with volgraph.open(mirror(folder, names[0])) as vol:  # the spec leaves out one copy, which misses all of this
+        await vol.copy_in(folder / "more", "/missed")
+    async with volgraph.open(mirror(folder, names)) as vol:
+        seconds = await took(vol.heal(), files)
+        assert (await vol.pending()).clean
+    return seconds
 
 
 def beside(bound: float, name: str, ours: Series, peer_name: str, peer: Series) -> Row:
@@ -66,10 +76,11 @@ def fill(folder: Path, files: int) -> None:
         path.write_bytes(BLOCK)
 
 
-def mirror(folder: Path, names: str) -> Afr:
+def mirror(folder: Path, names: str, metadata: str = "auto") -> Afr:
     for name in names:
         (folder / name).mkdir(exist_ok=True)
-    return Afr("mirror", [Posix(name, directory=str(folder / name)) for name in names], self_heal_daemon=False)
+    bricks = [Posix(name, directory=str(folder / name), metadata=metadata) for name in names]
+    return Afr("mirror", bricks, self_heal_daemon=False)
 
 
 async def took(work: object, files: int) -> tuple[float, float]:

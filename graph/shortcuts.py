@@ -18,7 +18,7 @@ RELIES_ON: Mapping[str, Collection[str]] = {
     "whole_files": FOPS_ON_FILES,
     "gives_back_fds": ("create", "open", "opendir", "relay"),
     "flush_only_unlocks": ("flush", "relay"),
-    "refuses_others": ("lookup", "rename"),
+    "refuses_others": ("lookup", "rename", "relay"),
     "locks_at_once": ("inodelk", "finodelk"),
     "waits_in_any_task": FOPS,
 }

@@ -124,9 +124,6 @@ class Translator(Fops):
     gives_back_fds: ClassVar[bool] = False
     """True if a fop that opens an fd leaves nothing open when it fails, or when its caller is cancelled. Then a caller
     needs no task that waits for its end."""
-    refuses_others: ClassVar[bool] = False
-    """True if a rename is refused when another object stands at the new name than the caller expects (see `missed`).
-    Then a mirror need not look there first."""
     exchanges_child: ClassVar[bool] = False
     """True if the node may put others in the place of its only child while the graph is open."""
     has_other_users: ClassVar[bool] = False
@@ -301,6 +298,12 @@ class Translator(Fops):
     def locks_at_once(self) -> bool:
         """True if only this graph can hold locks here, and a lock that is free is granted within the call. A mirror
         then need not lock a file before another part of it wants that lock."""
+        return False
+
+    @property
+    def refuses_others(self) -> bool:
+        """True if a rename is refused when another object stands at the new name than the caller expects (see
+        `missed`). Then a mirror need not look there first."""
         return False
 
     def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:

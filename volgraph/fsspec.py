@@ -108,11 +108,16 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         asynchronous: bool = False,
         **options: Any,
     ) -> None:
+        if "target_protocol" in options:
+            raise TypeError(
+                "fsspec reads :: as a chain of URLs. Write volgraph://SPEC:/path with one colon. For a name with :: in"
+                " it, use fsspec.filesystem('volgraph', spec=SPEC).open(path)"
+            )
         for name in options.keys() - OPTIONS_OF_FSSPEC:
             raise TypeError(f"volgraph has no storage option {name!r}: it has {', '.join(OPTIONS)}")
         if spec is None:
             raise ValueError(
-                "which volume? write volgraph://SPEC:/path, with a colon behind the spec, or give"
+                "which volume? write volgraph://SPEC:/path, with a colon behind the spec and then a slash, or give"
                 " storage_options={'spec': SPEC}; a SPEC is a file. A cluster needs the colon, too:"
                 " gluster://HOST/VOLUME:/path. For fsspec.generic add inst_kwargs={'default_method': 'options'}:"
                 " without it the URL is not looked at"

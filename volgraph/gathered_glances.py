@@ -40,10 +40,17 @@ class GatheredGlances:
                 unsent.append((parent, path))
                 return (await self._answers)[place]
             if self._callers == 1:
-                return (await self._asked([(parent, path)]))[0]
+                return (await self.at_each([(parent, path)]))[0]
             return (await self._gathered([(parent, path)]))[0]
         finally:
             self._callers -= 1
+
+    async def at_each(self, paths: Paths) -> Seen:
+        """The same for several paths of one caller, which have a message of their own."""
+        try:
+            return await self.caller.graph.top.glances(self.caller.call, paths)
+        except OSError:
+            return NO_ANSWERS
 
     async def _gathered(self, paths: list[tuple[Gfid, bytes]]) -> Seen:
         """Ask for these paths, and for those that others add. If this caller is cancelled, the others get no answer."""
@@ -55,13 +62,7 @@ class GatheredGlances:
             finally:
                 if self._unsent is paths:
                     self._unsent = None
-            answers.resolve(await self._asked(paths))
+            answers.resolve(await self.at_each(paths))
         finally:
             answers.resolve(NO_ANSWERS)
         return answers.result()
-
-    async def _asked(self, paths: Paths) -> Seen:
-        try:
-            return await self.caller.graph.top.glances(self.caller.call, paths)
-        except OSError:
-            return NO_ANSWERS

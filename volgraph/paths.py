@@ -158,6 +158,11 @@ class Paths:
         """The places that two paths name. If a server has to be asked, both are looked for at the same time."""
         if not self.caller.waits_for_others:
             return await self.place(old), await self.place(new)
+        raw_old, raw_new = as_bytes(old), as_bytes(new)
+        if self._glances.are_taken and (one := self._question(raw_old)) and (two := self._question(raw_new)):
+            seen = await self._glances.at_each([one, two])
+            source = self._answered(*one, seen[0]) if seen[0] else await self._walk(raw_old, False, False)
+            return source, self._answered(*two, seen[1]) if seen[1] else await self._walk(raw_new, False, False)
         coming = self.caller.graph.tasks.start(self.place(new))
         return await self.place(old), await coming
 
@@ -170,22 +175,24 @@ class Paths:
         return place
 
     async def _asked(self, raw: bytes, follow: bool) -> Place | None:
-        """The same for a volume with servers: they are asked for the whole path, if they take that question.
-
-        They are not asked for a known directory. It bears a mark while names in it change, and then a lookup would have
-        to follow.
-        """
+        """The same for a volume with servers: they are asked for the whole path, if they take that question."""
         if not self._glances.are_taken:
             return self._told(raw, follow)
+        question = self._question(raw)
+        if question is None:
+            return None
+        iatt = await self._glances.at(*question)
+        return None if iatt is None or (follow and iatt.is_symlink) else self._answered(*question, iatt)
+
+    def _question(self, raw: bytes) -> tuple[Gfid, bytes] | None:
+        """What servers are asked for a path. They are not asked for a known directory: it bears a mark while names in
+        it change, and then a lookup would have to follow."""
         path = plain(raw)
-        above, _, name = path.rpartition(b"/")
-        parent = self._directories.get(above)
-        if parent is None or path in self._directories or not is_short(path):
-            return None
-        iatt = await self._glances.at(parent, path)
-        if iatt is None or (follow and iatt.is_symlink):
-            return None
-        place = Place(parent, name, None if iatt is NO_OBJECT else iatt)
+        parent = self._directories.get(path.rpartition(b"/")[0])
+        return None if parent is None or path in self._directories or not is_short(path) else (parent, path)
+
+    def _answered(self, parent: Gfid, path: bytes, iatt: Iatt) -> Place:
+        place = Place(parent, path.rpartition(b"/")[2], None if iatt is NO_OBJECT else iatt)
         self._remember(path, place)
         return place
 

@@ -192,6 +192,8 @@ class VolumeNames(VolumeAttributes):
         if (source := paths.at_once(old)) is None or (target := paths.at_once(new)) is None:
             source, target = await paths.to_move(old, new)
         if target.iatt is not None and target.iatt.gfid == source.found.gfid:
+            if (await paths.place(old)).found.gfid != source.found.gfid:  # ENOENT: another client has just moved it
+                raise fail(errno.ESTALE)
             return  # Two names of one file, or one name twice. A brick of GlusterFS would lose what leads to its gfid.
         await caller.graph.top.rename(caller.call, source.loc, target.loc)
 

@@ -17,9 +17,9 @@ from volgraph.healing import drain, look_over
 from volgraph.translators import Afr, Posix, Unify
 
 
-def joined(folder: Path) -> Unify:
+def joined(folder: Path, **options) -> Unify:
     a, b, names = (Posix(name, directory=str(folder / name)) for name in ("a", "b", "names"))
-    return Unify("all", [a, b], namespace=names)
+    return Unify("all", [a, b], namespace=names, **options)
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def folder(tmp_path: Path) -> Path:
     """Ten files on two disks."""
     for name in ("a", "b", "names"):
         (tmp_path / name).mkdir()
-    with volgraph.open_sync(joined(tmp_path)) as volume:
+    with volgraph.open_sync(joined(tmp_path, scheduler="rr")) as volume:  # by chance, one disk may get none
         for number in range(10):
             volume.write_bytes(f"/{number}", b"%d" % number)
     return tmp_path

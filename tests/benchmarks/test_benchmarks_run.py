@@ -48,7 +48,12 @@ LOCAL_ROWS = {
         "1 MiB in sequence",
         "create + close",
     ],
-    "trees": ["copy_in of 5 files", "copy_in of 5 files, again", "heal of 13 files"],
+    "trees": [
+        "copy_in of 5 files",
+        "copy_in of 5 files, again",
+        "heal of 13 files",
+        "the same with sidecars, as without root",
+    ],
     "sharing": [
         "4 KiB write, others may come in",
         "4 KiB write, through its owner",
@@ -104,6 +109,9 @@ PATHS = {
         "unlink",
         "create + 4 KiB write + close, 16 callers",
         "stat, 16 callers",
+        "create + 4 KiB write + close, eager-entry-lock off",
+        "rename, eager-entry-lock off",
+        "unlink, eager-entry-lock off",
     ],
 }
 WIRE_TABLES = ("protocol/client", "protocol/server")
@@ -235,7 +243,7 @@ def test_beside_a_real_glusterfs_every_row_has_its_peer(tmp_path: Path) -> None:
 
 
 @pytest.mark.interop
-@pytest.mark.parametrize(("table", "count"), [("cluster paths", 7), ("cluster listings", 2)])
+@pytest.mark.parametrize(("table", "count"), [("cluster paths", 9), ("cluster listings", 2)])
 def test_a_volume_of_a_cluster_is_measured_by_both(tmp_path: Path, table: str, count: int) -> None:
     _, tables = benchmarks(tmp_path, "--only", table)
 

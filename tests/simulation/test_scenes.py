@@ -132,7 +132,7 @@ def test_the_first_scenes_show_the_best_known_faults(store, monkeypatch):
     monkeypatch.setattr("volgraph.testing.playing.hunt.PLAYS_MAX", 0)
     monkeypatch.setattr("volgraph.testing.playing.hunt.draw", lambda *_: pytest.fail("it needs a drawn scene"))
 
-    with pytest.raises(Broken, match=r"read (nothing|[xy]1) at .* though 'put [xy][12]' was acknowledged"):
+    with pytest.raises(Broken, match=r"read (nothing|[xy]1) at .* though 'put [xy][123]' was acknowledged"):
         hunt(store=store, copies=3)
 
 

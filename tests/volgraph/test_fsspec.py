@@ -269,6 +269,15 @@ def test_what_is_pickled_leads_to_the_same_volume_from_another_folder(two_folder
     assert (done.stdout, done.stderr) == (b"b'one' b'one' b'one'\n", b"")
 
 
+def test_two_colons_are_explained_and_the_advice_works(url: str) -> None:
+    with pytest.raises(TypeError, match="reads :: as a chain of URLs"):
+        fsspec.open(f"{url}/std::vector.csv", "wb")
+    fs = fsspec.filesystem("volgraph", spec="mirror.vol")
+    with fs.open("/std::vector.csv", "wb") as file:
+        file.write(b"text")
+    assert fs.ls("/", detail=False) == ["/std::vector.csv"]
+
+
 def test_an_option_that_does_not_exist_is_refused_by_its_name() -> None:
     for wrong in ({"spec": MEMORY, "parms": {}}, {"parms": {}}):
         with pytest.raises(TypeError, match="no storage option 'parms': it has spec, top, params"):

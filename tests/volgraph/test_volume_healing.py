@@ -13,7 +13,8 @@ import volgraph
 from volgraph import Translator, Volume, fail
 from volgraph.graph import ChildDown, ChildUp
 from volgraph.healing import accept
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Afr, Memory, Posix
+from volgraph.translators.cluster.afr.healing import crawl
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = pytest.mark.anyio
@@ -221,3 +222,29 @@ async def test_what_a_notebook_shows_of_a_volume_is_short(anyio_backend: str) ->
     assert repr(status) == "<mirror up: a up, far down (b up)>"
     assert len(str(status).splitlines()) == 4
     assert repr(report) == "<HealReport: 0 healed, 0 pending, 0 in conflict, 0 failed>"
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("failures", [1, 1000])
+async def test_what_a_comparison_could_not_heal_is_not_forgotten_in_the_next_round(tmp_path, monkeypatch, failures):
+    """No mark tells of it. There is a next round because something else was healed."""
+    heal_object, left = crawl.heal_object, [failures]
+
+    async def failing(healing, found):
+        if healing.gfid.ino == folder and left[0]:
+            left[0] -= 1
+            raise OSError(errno.EIO, "the disk hesitates")
+        return await heal_object(healing, found)
+
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    disks = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
+    async with volgraph.open(Afr("mirror", disks, self_heal_daemon=False)) as vol:
+        await vol.mkdir("/folder")
+        folder = (await vol.stat("/folder")).st_ino
+        for path in ("a/new", "a/folder/new"):
+            (tmp_path / path).write_bytes(b"by hand")
+        monkeypatch.setattr(crawl, "heal_object", failing)
+        report = await vol.heal(verify=True)
+    assert (tmp_path / "b/new").exists()
+    assert report.clean == (tmp_path / "b/folder/new").exists() == (failures == 1)

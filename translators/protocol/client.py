@@ -538,6 +538,10 @@ class Client(Translator):
         return pending
 
     @property
+    def refuses_others(self) -> bool:
+        return self._ready is not None and self._ready.limits.refuses_others
+
+    @property
     def takes_glances(self) -> bool:
         return self._ready is not None and self._ready.limits.glances
 

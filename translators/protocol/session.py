@@ -40,6 +40,8 @@ log = logging.getLogger("volgraph.server")
 FRAMES_AT_ONCE = 64
 SECONDS_AT_ONCE = 0.0005
 """How many records are answered, and for how long, before other tasks get their turn."""
+FRAMES_TOGETHER = 3
+"""So many are answered however long they take. One caller sends as many at a time, and needs all their answers."""
 WAITING_MAX = 4096
 """How many records may wait for their turn. With more, the server stops reading."""
 HELD_BYTES_MAX = 32 * 1024 * 1024
@@ -173,14 +175,14 @@ class Session:
     def _answer_some(self) -> None:
         """Answer records for one turn of the event loop, or until the client must wait."""
         until = self._now() + SECONDS_AT_ONCE
-        for _ in range(FRAMES_AT_ONCE):
+        for answered in range(1, FRAMES_AT_ONCE + 1):
             if not self._waiting:
                 return
             try:
                 self._answer(self._waiting.popleft())
             except ProtocolError as error:
                 self.end(str(error))
-            if self._waiting and (self._full or self._now() > until):
+            if self._waiting and (self._full or (answered >= FRAMES_TOGETHER and self._now() > until)):
                 return
 
     def _answer(self, record: Buffer) -> None:
@@ -262,6 +264,7 @@ class Session:
             contents=volume.whole_files,
             glances=self.serving.answers_glances,
             flush_only_unlocks=volume.flush_only_unlocks,
+            refuses_others=volume.refuses_others,
         )
         answer = {
             "ERROR": "Success",

@@ -225,6 +225,10 @@ class LockTable:
         queue = self._files.get(gfid)
         return queue is not None and any(lock.client == client and lock.owner == owner for lock in queue.held)
 
+    def has_inodelk(self, gfid: Gfid) -> bool:
+        """Is one held on the object, or waited for, in any domain?"""
+        return gfid in self._inodes
+
     def holders(self, gfid: Gfid) -> list[Lock]:
         """Every lock held on an object, of all three kinds."""
         return [lock for queue in self._queues() if queue.gfid == gfid for lock in queue.held]

@@ -8,8 +8,8 @@ def why_silent(pid: int) -> str:
     if is_stopped(pid):
         return f"it was stopped, and `kill -CONT {pid}` lets it go on"
     return (
-        "it is busy, or waits for a disk. If it computes, let `volgraph keep` have the disks: start that before the"
-        " programs"
+        "it is busy, perhaps with a heal, or waits for a disk. If it is a program of yours that computes, let"
+        " `volgraph keep` have the disks: start that before the programs"
     )
 
 

@@ -121,6 +121,8 @@ class Rounds:
     conflicts: dict[str, list[Gfid]] = field(init=False, factory=dict)
     """The objects in conflict, by the name of the afr. A conflict over names or attributes leaves no mark on disk: a
     later round finds it only by comparing these objects again."""
+    unfinished: dict[str, list[Gfid]] = field(init=False, factory=dict)
+    """The same for objects that a comparison could not heal. They, too, may bear no marks."""
     names: dict[Gfid | None, bytes] = field(init=False)
     """The goals, by object."""
     others: list[HealReport] = field(init=False, factory=list)
@@ -203,6 +205,7 @@ class Rounds:
         from volgraph.translators.cluster.afr.healing.report import HealReport
 
         policy, known, pace = self.decided.get(afr.name), set[Gfid](), Pace(self.rate)
+        left = set[Gfid]()
 
         def healed(item: HealItem) -> None:
             if self.progress is not None:
@@ -213,6 +216,7 @@ class Rounds:
             that is the one that follows the rule of the person."""
             step.split_brain = [item for item in step.split_brain if item.gfid not in known and self._is_wanted(item)]
             known.update(item.gfid for item in step.split_brain)
+            left.update(item.gfid for item in (*step.pending, *step.failed))
             found.add(step)
             if self.progress is not None and not step.clean:
                 self.progress(HealReport([], step.pending, step.split_brain, step.failed))
@@ -221,6 +225,11 @@ class Rounds:
             note(await afr.heal(gfid, True, policy, self.names.get(gfid, b""), healed, pace))
         for goal, name in self.goals:
             note(await afr.heal(goal, compare or bool(name), policy if compare else None, name, healed, pace))
+        for gfid in self.unfinished.get(afr.name, ()):
+            if gfid not in left and gfid not in known:
+                note(await afr.heal(gfid, True, None, b"", healed, pace))
+        if compare or afr.name in self.unfinished:
+            self.unfinished[afr.name] = sorted(left)
         self.conflicts[afr.name] = [gfid for gfid in known if policy is None or self.is_goal(gfid)]
 
     def is_goal(self, gfid: Gfid) -> bool:

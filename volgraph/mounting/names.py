@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 
-from volgraph.graph import Call, Fd, Gfid, Iatt, Loc, fail
+from volgraph.graph import Call, Fd, Gfid, Iatt, Loc, fail, is_outcome_unknown
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.translator import NO_OBJECT
 
@@ -161,9 +161,19 @@ class Names:
             # copies of the new folder lack the file.
             await self._refuse_existing(caller, Loc(parent=target.gfid, name=new))
             return await self._rename(caller, node, old, target, new)
-        await self.session.top.unlink(caller.brief, Loc(moved.gfid, node.gfid, old))
+        try:
+            await self.session.top.unlink(caller.brief, Loc(moved.gfid, node.gfid, old))
+        except OSError as error:
+            if error.errno in (errno.ENOENT, errno.ESTALE) and not is_outcome_unknown(error):
+                await self._take_back_link(caller, Loc(moved.gfid, target.gfid, new))
+            raise
         nodes.moved(node, old, target, new)
         return b""
+
+    async def _take_back_link(self, caller: Caller, new: Loc) -> None:
+        """Another client has moved the file first. With both new names it would be taken twice. Its last name stays."""
+        if (await self._looked_up(caller, new)).nlink > 1:
+            await self.session.top.unlink(caller.brief, new)
 
     async def _refuse_existing(self, caller: Caller, loc: Loc) -> None:
         try:

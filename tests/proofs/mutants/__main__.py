@@ -21,6 +21,7 @@ from tests.proofs.mutants.below import BELOW
 from tests.proofs.mutants.by_hand import BY_HAND_MUTANTS
 from tests.proofs.mutants.changes import CHANGES
 from tests.proofs.mutants.edits import EDITS
+from tests.proofs.mutants.half_made import HALF_MADE
 from tests.proofs.mutants.healing import HEALING
 from tests.proofs.mutants.hunts import Mutant, majority, mirror
 from tests.proofs.mutants.keeping import KEEPING
@@ -37,6 +38,7 @@ MUTANTS = tuple(
         (
             *CHANGES,
             *KEEPING,
+            *HALF_MADE,
             *HEALING,
             *LAGGARDS,
             *POWER,

@@ -77,7 +77,7 @@ async def test_each_answer_of_the_copies_ends_as_on_the_long_way(fop, copies, mo
         short = await outcome(fop, fates)
         assert fop in winds
         with monkeypatch.context() as patch:
-            patch.setattr(OpenTransaction, "is_plain", lambda _: False)
+            patch.setattr(OpenTransaction, "holds_good_copies", lambda _: False)
             assert short == await outcome(fop, fates), fates
 
 

@@ -4,6 +4,7 @@ bricks."""
 import errno
 import os
 import random
+from contextlib import nullcontext
 from functools import partial
 
 import anyio
@@ -64,6 +65,35 @@ def test_a_path_costs_one_message_to_each_copy(backend, monkeypatch):
             assert sent == [1, 1, 1, 1]
 
     testing.run(main, 1, backend)
+
+
+@both_backends
+def test_a_rename_to_a_free_name_costs_two_messages_to_each_copy(backend, monkeypatch):
+    async def main():
+        async with served(testing.SimNetwork(1), "client") as [vol]:
+            await with_files(vol, 4)
+            await vol.rename("/d/e/1", "/d/e/one")
+            sent = record_messages(monkeypatch)
+            await vol.rename("/d/e/2", "/d/e/two")
+            assert sent == [2, 2, "rename", "rename"]
+
+    testing.run(main, 1, backend)
+
+
+@pytest.mark.parametrize("is_directory", [False, True])
+def test_another_client_takes_the_new_name_of_a_rename_after_it_was_seen_free(is_directory):
+    async def main():
+        async with served(testing.SimNetwork(1), "one", "two") as [vol, other]:
+            await with_files(vol, 4)
+            old, new = await vol._paths.to_move("/d/e/3", "/d/e/new")
+            await (other.mkdir("/d/e/new") if is_directory else other.write_bytes("/d/e/new", b"other"))
+            with pytest.raises(IsADirectoryError) if is_directory else nullcontext():
+                await vol.graph.top.rename(CALL, old.loc, new.loc)
+            assert await other.read_bytes("/d/e/3" if is_directory else "/d/e/new") == bytes(3)
+            await anyio.sleep(3)
+            assert (await vol.pending()).clean
+
+    testing.run(main, 1)
 
 
 @both_backends

@@ -70,11 +70,11 @@ ONE_NAME_AFTER_THE_OTHER = {
     "write": 1,
     "write again": 1,
     "flush": 1,  # post-op, unlock and flush
-    "rename": 2,  # what stands at the new name?, lock and pre-op; rename
+    "rename": 2,  # lock and pre-op; rename
     "unlink": 2,  # lock and pre-op; unlink
 }
 IN_A_DIRECTORY_THAT_STAYS_LOCKED = ONE_NAME_AFTER_THE_OTHER | {
-    "rename": 2,  # what stands at the new name?; rename
+    "rename": 1,
     "unlink": 1,
 }
 

@@ -16,7 +16,7 @@ from tests.translators.cluster.bench import Switch
 from tests.translators.cluster.unify_bench import Gate
 from tests.volgraph.mounting.fake_kernel import FakeKernel, Refused, fake_kernel
 from volgraph import Translator
-from volgraph.graph import Buffer, LockType, ReplyFuture, Written
+from volgraph.graph import ROOT_GFID, Buffer, Loc, LockType, ReplyFuture, Written
 from volgraph.mounting import kernel
 from volgraph.mounting.device import Buffers
 from volgraph.mounting.kernel import Request
@@ -372,3 +372,22 @@ async def test_a_file_is_moved_to_a_folder_that_is_whole_only_on_a_copy_without_
         await mount.ask(Request.RENAME2, kernel.RENAME2.pack(two, kernel.RENAME_NOREPLACE, 0) + b"f\0moved\0", one)
 
         await mount.ask(Request.LOOKUP, b"moved\0", two)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("meanwhile", "left"), [("rename", {"/theirs"}), ("unlink", {"/ours"})])
+async def test_a_file_that_another_client_takes_during_a_move_keeps_one_name(meanwhile, left):
+    class Overtaken(Translator):
+        async def link(self, call, old, new):
+            made = await self.child.link(call, old, new)
+            names = [Loc(parent=ROOT_GFID, name=name) for name in (b"job", b"theirs")]
+            await getattr(self.child, meanwhile)(call, *names[: 1 + (meanwhile == "rename")])
+            return made
+
+    brick = Memory("brick")
+    async with fake_kernel(Overtaken("overtaken", [brick])) as mount:
+        await mount.made("job")
+        how = kernel.RENAME2.pack(kernel.ROOT, kernel.RENAME_NOREPLACE, 0)
+        with pytest.raises(Refused, match="ENOENT"):
+            await mount.ask(Request.RENAME2, how + b"job\0ours\0")
+        assert brick.image().keys() - {"/"} == left

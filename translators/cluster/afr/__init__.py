@@ -36,6 +36,9 @@ reads: how a read finds a good copy
     along_a_way          a whole path, with one question to each copy
     lookup, votes        the object at a name, and which copies decide if they differ
     competing            two versions at one name, each made while the other copy was away
+    abandoned            tells the mark of a dead client from that of one at work
+    interrupted          a server that went away in the middle of a change of names
+    left_folders         a folder that a person has moved out of one disk
     usual_answer         the same where nothing is to be judged
     damaged_copies       no older copy is read in the place of a damaged one
     removed_files        open files that have lost their last name, but not on every copy
@@ -80,12 +83,15 @@ healing: how copies become equal again
     crawl                finds what needs a heal, and runs the heals
     small_files, simple_files    heal many small files at once, and say which ones are simple enough
     missing_files                make small files that a copy lacks, with their contents
+    disk_to_disk                 the same without fops, where all copies are local disks
     one_object           heals one object: contents, attributes and names, each under its lock
     healing              the steps that these share: look, blame, lock, take blame back
     names                heals the names of a directory
     judging_names, nameless    decide what is to stand at each name; give a gfid to files that a person put there
     places, marks_of_moves    put objects at their names, and move them between directories
+    half_made            settles a change of names in which a client has died, before a caller builds on it
     deadlocks            one copy decides where directories wait for each other
+    left_files           forgets files that a person has moved out of the only disks that had them
     removed_directories    forgets what copies missed in directories that are gone
     contents             heals bytes and attributes
     stand_ins, number_of_copies    say which copies hold no bytes; give each file as many copies as are wanted

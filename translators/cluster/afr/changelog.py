@@ -171,6 +171,8 @@ class Keys:
     _held: dict[str, bytes] = attrs.field(init=False)
     _released: dict[str, bytes] = attrs.field(init=False)
     """The same two for names in a directory that stays locked."""
+    beside_own_mark: dict[str, bytes] = attrs.field(init=False)
+    """The usual pre-op for names, which also reads `own_dirty`. A brick of GlusterFS would store that key."""
 
     @moved.default
     def _of_moves(self) -> tuple[str, ...]:
@@ -199,7 +201,11 @@ class Keys:
 
     @_held.default
     def _said_while_locked(self) -> dict[str, bytes]:
-        return {self.own_dirty: packed(Kind.ENTRY, 1), **dict.fromkeys(self.pending, ZEROS)}
+        return {self.own_dirty: packed(Kind.ENTRY, 1), **dict.fromkeys((*self.pending, self.dirty), ZEROS)}
+
+    @beside_own_mark.default
+    def _said_to_our_servers(self) -> dict[str, bytes]:
+        return {**self._begun[Kind.ENTRY], self.own_dirty: ZEROS}
 
     @_released.default
     def _said_at_unlock(self) -> dict[str, bytes]:

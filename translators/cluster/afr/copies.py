@@ -47,6 +47,8 @@ class InodeState:
     """The copies that have missed that this client gave the object another name."""
     split: bool = False
     """Of a directory: each copy has missed names that another one has."""
+    in_doubt: frozenset[int] = NOBODY
+    """Of a directory that bears the mark of another client: the copies that are not blamed for names."""
     changed_at: int = 0
     """The value of `Copies.moment` when this client last learnt that a copy missed a change, or may have missed one."""
 
@@ -56,7 +58,7 @@ class InodeState:
             return False
         self.readable, self.incomplete = inspection.readable, inspection.incomplete
         self.stand_ins, self.witnesses = inspection.stand_ins, inspection.witnesses
-        self.split = inspection.split
+        self.split, self.in_doubt = inspection.split, inspection.in_doubt
         # If a change is under way, perhaps by another client, a copy may be blamed as soon as it ends.
         self.generation = NO_GENERATION if inspection.changing else inspection.generation
         return True
@@ -65,7 +67,7 @@ class InodeState:
         """The same for an inspection that has found no mark, and all of these copies alike."""
         if self.changed_at <= moment:
             self.generation, self.readable, self.split = generation, copies, False
-            self.stand_ins = self.witnesses = self.incomplete = NOBODY
+            self.stand_ins = self.witnesses = self.incomplete = self.in_doubt = NOBODY
 
 
 @define
@@ -126,6 +128,14 @@ class Inspection:
         return bool(times) and max(iatt.mtime_ns for iatt in iatts) - min(times) > SAME_TIME_NS
 
     @property
+    def in_doubt(self) -> frozenset[int]:
+        """See `InodeState.in_doubt`."""
+        if not self.changing or not self.may_change:
+            return NOBODY
+        of_each = zip(*(copy.record.pending for copy in self.copies.values()), strict=True)
+        return frozenset(child for child, said in enumerate(of_each) if not any(each[Kind.ENTRY] for each in said))
+
+    @property
     def split(self) -> bool:
         """True if even a readable copy is blamed for names. This happens to directories: each copy may lack names that
         another one has."""
@@ -172,6 +182,8 @@ class Copies:
     inodes: Inodes[InodeState] = field(init=False, factory=lambda: Inodes(InodeState))
     under_way: set[UnderWay] = field(init=False, factory=set)
     """Changes with a transaction of their own, until the last step of that is done."""
+    announcing: dict[Gfid, set[UnderWay]] = field(init=False, factory=dict)
+    """By directory, the transactions of this client that have sent their pre-op, and not their post-op."""
     forgotten: frozenset[int] = field(init=False, default=NOBODY)
     """Copies that the spec leaves out, and that a person has taken out for good since this program has started."""
     told_of_moves: bool = field(init=False, default=False)

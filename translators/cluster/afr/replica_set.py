@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 import attrs
 
-from volgraph.graph import Gfid, ReplyFuture, Translator, children_first
+from volgraph.graph import Gfid, ReplyFuture, State, Translator, children_first
 from volgraph.graph.chains import Chaining
 from volgraph.graph.graph import own_nodes, reached_only_through
 
@@ -30,6 +30,7 @@ class Transactions(Protocol):
 
     @property
     def any_open(self) -> bool: ...
+    async def close(self, gfid: Gfid) -> None: ...
     def close_all_soon(self) -> None: ...
     def is_open(self, gfid: Gfid) -> bool: ...
     def own_marks(self, gfid: Gfid, moment: int) -> Mapping[int, Counters]: ...
@@ -41,6 +42,8 @@ class Healer(Protocol):
 
     async def settle(self, directory: Gfid, name: bytes, frees: bool = False) -> bool: ...
     async def settle_place(self, parent: Gfid, directory: Gfid) -> bool: ...
+    async def settle_way(self, directory: Gfid) -> None: ...
+    async def settle_half_made(self, directories: Collection[Gfid], waits: bool = True) -> None: ...
     async def heal_directory(self, gfid: Gfid) -> None: ...
     async def examine(self, gfid: Gfid) -> bool: ...
     async def marked(self, indices: Sequence[str] = ..., on: Collection[int] | None = ...) -> set[Gfid] | None: ...
@@ -52,6 +55,8 @@ class FilesInUse(Protocol):
     """The part of `locks.open_files` that heals use."""
 
     def in_conflict(self, gfid: Gfid) -> None: ...
+    def is_written(self, gfid: Gfid) -> bool: ...
+    def stop_writers(self, gfid: Gfid) -> None: ...
     def decided(self, gfid: Gfid, right: frozenset[int]) -> None: ...
 
 
@@ -114,7 +119,7 @@ class ReplicaSet(AfrSettings):
         """The nodes below that reach a server, or that stand for one in a simulation."""
         return [node for node in children_first(self) if node.remote or isinstance(node, Chaining)]
 
-    @cached_property
+    @property
     def children_refuse_others(self) -> bool:
         """Is each child a brick that refuses to replace another object than the caller expects?"""
         return all(child.refuses_others for child in self.children)
@@ -124,6 +129,12 @@ class ReplicaSet(AfrSettings):
         """All bricks are in this process, or behind servers of volgraph that are up."""
         servers = self.servers
         return not servers or all(getattr(node, "chains", False) for node in servers)
+
+    @property
+    def reaches_only_our_servers(self) -> bool:
+        """Some servers are up, and all of these are servers of volgraph."""
+        up = [node for node in self.servers if node.state is State.UP]
+        return bool(up) and all(getattr(node, "chains", False) for node in up)
 
     @property
     def healing_domain(self) -> str:

@@ -351,6 +351,7 @@ def standing(
     copies: Mapping[Gfid, Mapping[int, Copy]],
     voters: Collection[int],
     majority: int | None,
+    took_part: Collection[int] = (),
 ) -> tuple[Gfid | None, frozenset[int]]:
     """Decide which object stands at a name, in a directory of which no copy is known to be right.
 
@@ -364,8 +365,13 @@ def standing(
     2. The marks say of all of them that they were moved away: nothing stands here.
     3. Otherwise it is the object that most voters have here; but nothing, if more voters have that object elsewhere.
 
-    Of groups of equal size, the one with the first child decides.
+    Of groups of equal size, the one with the first child decides. The voters that `took_part` in the change count
+    first: the others were away, so clients may have seen the result and built on it.
     """
+
+    def say(group: frozenset[int]) -> tuple[tuple[int, int], ...]:
+        return weight(group.intersection(took_part)), weight(group)
+
     holders = {
         iatt.gfid: frozenset(child for child in found if found[child].gfid == iatt.gfid) & copies[iatt.gfid].keys()
         for iatt in found.values()
@@ -378,9 +384,9 @@ def standing(
     unknown = [gfid for gfid in holders if not right[gfid]]
     if not unknown:
         return None, frozenset().union(*right.values())
-    gfid = max(unknown, key=lambda gfid: weight(holders[gfid]))
+    gfid = max(unknown, key=lambda gfid: say(holders[gfid]))
     elsewhere = frozenset(child for child in copies[gfid] if child in voters and child not in found)
-    if weight(elsewhere) > weight(holders[gfid]) or not holders[gfid]:
+    if say(elsewhere) > say(holders[gfid]) or not holders[gfid]:
         return None, elsewhere
     return gfid, holders[gfid]
 
@@ -440,6 +446,11 @@ def witnessed(copies: Mapping[int, Copy], kind: Kind) -> dict[int, int]:
         + (pending[i][i] if others[i] or not any(others.values()) else 0)
         for i, copy in copies.items()
     }
+
+
+def taking_part(directory: Mapping[int, Copy]) -> frozenset[int]:
+    """The copies of a directory to which a change of names was announced."""
+    return frozenset(child for child, copy in directory.items() if copy.record.dirty[Kind.ENTRY])
 
 
 def best_file(copies: Mapping[int, Copy], candidates: Collection[int]) -> int:

@@ -46,6 +46,8 @@ async def _rename(children: Children, call: Call, old: Loc, new: Loc) -> Renamed
     found, stands = await _find_both(children, plain, old, new)
     if stands is not None:
         if stands.gfid == found.gfid:  # two names of one file, or one name twice
+            if (await find(children, plain, old)).gfid != found.gfid:  # ENOENT: another client has just moved it
+                raise _Changed
             return await _unchanged(children, call, found, old, new)
         if found.place is None and stands.place is not None:
             raise fail(errno.ENOTDIR, os.fsdecode(new.name))

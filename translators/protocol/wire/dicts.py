@@ -41,6 +41,8 @@ def encode(values: Xdata | None) -> bytes:
     """A gfx_dict. Values can be int, str, bytes, Gfid, float and Iatt: each has a type on the wire. Else TypeError."""
     if not values:
         return NULL_DICT if values is None else EMPTY_DICT
+    if type(values) is not dict:  # it may work its values out each time that they are read
+        return _encoded_pairs({key: values[key] for key in values})
     types = tuple(map(type, values.values()))
     if not KEPT_TYPES.issuperset(types):
         return _encoded_pairs(values)

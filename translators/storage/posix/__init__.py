@@ -19,12 +19,14 @@ They work on a `Brick` (brick.py): an open directory, in which objects are found
     opening, owner              opening a brick directory, and holding it
     owners_disk, copied_brick   root in a user's brick; a brick that was copied from another disk
     places, handles             where an object is, and the way there from its gfid
+    watched_paths, move_watch   knows that a directory is still at its path
     moved_directories           finds directories again that a person has moved
     metadata, sidecar, times    what is kept of each object, on the file or in a database
     marks, disk_index           the objects that replication has to heal
     missed_record               the names that changed while another copy was away
     emptied                     a brick whose files were removed by hand
     making, trash               making objects, and removing directory trees, so that a crash does no harm
+    stored_files                small files that a healer copies from one brick to another
     failed_calls                system calls that take effect although they report an error
     gathered_syncs              one sync of the disk for many files
     unsynced_handles, sweeping  what a power loss could lose, and repairs after a crash

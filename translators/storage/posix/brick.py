@@ -25,7 +25,7 @@ from .metadata import InodeMetadata
 from .missed_record import RecordOnDisk
 from .moved_directories import MovedDirectories
 from .owner import Owner
-from .places import Found, itself, where
+from .places import Found, itself, link_to, where
 from .reserve import Reserve
 from .spare_room import SpareRoom
 from .unsynced_handles import UnsyncedHandles
@@ -129,6 +129,37 @@ class Brick:
             raise fail(errno.ESTALE, gfid.text)  # only the handle is left: another program removed the last name
         fd = self.directory(gfid)
         return Found(gfid, fd, itself(fd), self.disk.fstat(fd), readable=self.directories.readable(fd))
+
+    def check_place(self, gfid: Gfid) -> None:
+        """Give up an open directory that a person has taken away. Its descriptor follows it anywhere: without this
+        check, the volume would go on reading and writing there."""
+        fd = self.directories.known(gfid)
+        if fd is None or gfid == ROOT_GFID:
+            return
+        with suppress(OSError):  # the kernel tells no path of more than 4096 bytes; and see `_has_left`
+            now = self.disk.readlink(link_to(fd))
+            if now != self.directories.paths.get(gfid):
+                if self._has_left(gfid, fd, now):
+                    self.directories.give_up(gfid)
+                else:
+                    self.directories.paths[gfid] = now
+
+    def _has_left(self, gfid: Gfid, fd: int, now: bytes) -> bool:
+        """For a directory that is `now` at this path. There are these cases:
+
+        1. Its handle leads there, or it was removed: no.
+        2. It is outside the brick: yes. So it is after any move on a brick with a sidecar, which goes by names.
+        3. It was moved within the brick: yes, if something has taken its place. That may be a copy of it.
+
+        ENOENT: its place is still free. A copy may come later, so the caller must ask again next time.
+        """
+        root, path = self.disk.readlink(link_to(self.root_fd)).rstrip(b"/"), self.handles.path(gfid)
+        if path is None or now == root + path or not self.disk.fstat(fd).st_nlink:
+            return False
+        if self.metadata.apart or not now.startswith(root + b"/"):
+            return True
+        self.disk.stat(path[1:], dir_fd=self.root_fd, follow_symlinks=False)
+        return True
 
     def find_nameless(self, gfid: Gfid) -> Found | None:
         """A file of which only the handle is left: another program has removed its last name."""
@@ -312,16 +343,17 @@ class Brick:
         """Make the handle of a directory lead to this place. False if the gfid belongs to another existing
         directory."""
         place, former = (parent, found.name), self.handles.place(gfid)
+        opened = self.directories.known(gfid)
+        if opened is not None and (former != place or self.disk.fstat(opened).st_ino != found.st.st_ino):
+            self.directories.give_up(gfid)  # a person may have moved it, and put a copy in its place
         if former == place:
             self.directories.stands(gfid, place, found.st)
             return True
         known: os.stat_result | None = None
         with suppress(OSError):
             known = self.disk.fstat(self._without_search(gfid))
-        if known is not None and known.st_nlink and known.st_ino != found.st.st_ino:
+        if known is not None and known.st_ino != found.st.st_ino:
             return False
-        if known is not None and not known.st_nlink:
-            self.directories.drop(gfid)
         self.handles.about_to_repair(gfid)
         self.spare_room.lend(partial(self.handles.point, gfid, place))
         self.directories.stands(gfid, place, found.st)
@@ -372,9 +404,11 @@ class Brick:
         """Whether no object has this gfid. Removes a handle or a sidecar row that a crash left of a removed object."""
         if self._uncleaned:
             self._clean_up_left()
+        if gfid in self.unlinked:
+            return False
         if self.handles.stat(gfid) is None and not self.metadata.places_of(gfid):
             self._uncleaned.pop(gfid, None)
-            return gfid not in self.unlinked
+            return True
         try:
             self.find(gfid)
         except OSError as error:

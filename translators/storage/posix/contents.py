@@ -68,10 +68,10 @@ class ContentFops:
     _cached_only: int = field(init=False, default=getattr(os, "RWF_NOWAIT", 0), repr=False)
     """The flag of a read that must not wait; 0 if the file system or Python does not know it."""
     _buffers: Buffers = field(init=False, factory=Buffers, repr=False)
-    _gathered: GatheredSyncs = field(init=False, repr=False)
+    gathered: GatheredSyncs = field(init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
-        self._gathered = GatheredSyncs(self.node)
+        self.gathered = GatheredSyncs(self.node)
 
     def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> ReadyReply[Acknowledged]:
         objects = self.objects
@@ -182,8 +182,8 @@ class ContentFops:
     def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Changed]:
         if call.asked(MARKS_FIRST_KEY) is not None:
             return self._marks_synced()
-        if self._gathered.wanted(call):
-            return self._gathered.sync_file(self._attributes_of(fd)) if call.attributes else self._gathered.sync()
+        if self.gathered.wanted(call):
+            return self.gathered.sync_file(self._attributes_of(fd)) if call.attributes else self.gathered.sync()
         slot = fd.slots.get(self.node)
         if slot is None:
             with self.objects.anonymous(call, fd, os.O_RDONLY) as slot:
@@ -207,8 +207,8 @@ class ContentFops:
         return self._sync_with_handles(slot, _sync, self.node.disk, self.node.brick.metadata, *what)
 
     def fsyncdir(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Acknowledged]:
-        if self._gathered.wanted(call):
-            return self._gathered.sync_names(fd.gfid)
+        if self.gathered.wanted(call):
+            return self.gathered.sync_names(fd.gfid)
         slot = fd.slots.get(self.node)
         if slot is None:
             with self.objects.anonymous(call, fd, os.O_RDONLY) as slot:

@@ -26,7 +26,7 @@ class GatheredSyncs:
     """The fsyncs that callers have marked with `GATHERED_SYNC_KEY`."""
 
     node: PosixLife
-    _possible: bool = field(init=False)
+    possible: bool = field(init=False)
     """If not, each file needs an fsync of its own."""
     _coming: ReplyFuture[Changed] | None = field(init=False, default=None)
     """The answer to all who asked since the last sync began."""
@@ -35,11 +35,11 @@ class GatheredSyncs:
 
     def __attrs_post_init__(self) -> None:
         release = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
-        self._possible = sys.platform == "linux" and release >= ERRORS_TOLD_SINCE
+        self.possible = sys.platform == "linux" and release >= ERRORS_TOLD_SINCE
 
     def wanted(self, call: Call) -> bool:
         """Is this the call for one of many fsyncs, and can they be gathered?"""
-        return call.asked(GATHERED_SYNC_KEY) is not None and self._possible and not self.node.works_apart
+        return call.asked(GATHERED_SYNC_KEY) is not None and self.possible and not self.node.works_apart
 
     async def sync_names(self, gfid: Gfid) -> Acknowledged:
         """fsyncdir: the names in a directory, and the handles of all objects there."""

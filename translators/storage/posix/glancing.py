@@ -3,8 +3,10 @@
 Other programs may change the directory of a brick at any time. So nothing is taken from memory without a look at the
 disk. The kernel is asked:
 
-- where the open parent directory is now: it may have been moved, replaced or removed;
+- where the open parent directory is now: it may have been moved, replaced or removed. Of a directory that is used
+  often it is only asked whether anything has moved since (see `watched_paths`);
 - what stands at the path, from the root of the brick down: so it also checks the rights of the brick's user.
+  Root needs no such check, and looks into a watched directory directly.
 
 The gfid of a file is the one that a lookup has learnt for its inode. A directory is the one that was remembered at the
 path, if it has the same inode.
@@ -28,6 +30,7 @@ from . import access_checks
 from .brick import Brick
 from .client_times import ClientTimes
 from .life import PosixLife
+from .places import link_to
 
 
 @define(eq=False)
@@ -52,15 +55,18 @@ class Glancing:
             if not path:
                 return self.times.shown(Iatt(ROOT_GFID, brick.disk.fstat(brick.root_fd)))
             above = path[: -len(loc.name) - 1]
-            if above:
-                if not self._stands_at(brick, loc.parent, above):
+            start = brick.root_fd
+            if not above:
+                if loc.name == RESERVED_IN_ROOT or loc.parent != ROOT_GFID:
                     return None
-            elif loc.name == RESERVED_IN_ROOT or loc.parent != ROOT_GFID:
+            elif brick.privileged and (fd := brick.directories.watched.fd_at(loc.parent, above)) is not None:
+                start, path = fd, loc.name  # root needs no rights on the way, and a removed directory has no names
+            elif not self._stands_at(brick, loc.parent, above):
                 return None
             try:
-                st = brick.disk.stat(path, dir_fd=brick.root_fd, follow_symlinks=False)
+                st = brick.disk.stat(path, dir_fd=start, follow_symlinks=False)
             except FileNotFoundError:
-                return NO_OBJECT
+                return NO_OBJECT if start == brick.root_fd or self._stands_at(brick, loc.parent, above) else None
             if st.st_dev != brick.device:
                 return None
             gfid = brick.remembered(st)
@@ -96,11 +102,11 @@ class Glancing:
         return ReadyReply(seen)
 
     def _known_file(self, brick: Brick, path: bytes, marks: frozenset[str]) -> Iatt | None:
-        """The file at a path, if its gfid is remembered and it bears none of these marks."""
+        """The file at a path, if its gfid is remembered and it bears none of these marks; or `NO_OBJECT`."""
         try:
             st = brick.disk.stat(path, dir_fd=brick.root_fd, follow_symlinks=False)
         except FileNotFoundError:
-            return None
+            return NO_OBJECT if b"/" in path else None  # in the root, a lookup finds out whether the brick is gone
         gfid = brick.remembered(st) if st.st_dev == brick.device else None
         if gfid is None or (marks and any_mark(brick.metadata.some(gfid, self._root + path, marks).values())):
             return None
@@ -108,18 +114,22 @@ class Glancing:
 
     def _stands_at(self, brick: Brick, directory: Gfid, path: bytes) -> bool:
         """Is the directory at this path now? The kernel names no symlink, and no place where it was once."""
-        place = brick.disk.readlink(_link_to(brick.directory(directory)))
+        fd, watched = brick.directory(directory), brick.directories.watched
+        if watched.fd_at(directory, path) is not None and brick.disk.fstat(fd).st_nlink:
+            return True
+        place = brick.disk.readlink(link_to(fd))
         if place != self._root + path:
             if not place.startswith(self._root):
                 brick.when_astray()
             return False
+        watched.seen_at(directory, fd, self._root, path)
         return True
 
     def _knows(self, brick: Brick) -> bool:
         """The brick was opened anew, perhaps on another disk. False: a lookup has to find its times first."""
         if self.node.works_apart or not self.times.known_of(brick):
             return False
-        self._brick, self._root = brick, brick.disk.readlink(_link_to(brick.root_fd)).rstrip(b"/") + b"/"
+        self._brick, self._root = brick, brick.disk.readlink(link_to(brick.root_fd)).rstrip(b"/") + b"/"
         return True
 
 
@@ -127,9 +137,3 @@ class Glancing:
 def _are_marks(keys: frozenset[str]) -> bool:
     """Other keys need the checks of a lookup."""
     return all(key.startswith(AFR_PREFIX) and key.isprintable() and not is_pattern(key) for key in keys)
-
-
-@lru_cache(maxsize=1024)
-def _link_to(fd: int) -> bytes:
-    """The symlink by which the kernel tells where an open directory is now."""
-    return b"/proc/self/fd/%d" % fd

@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import stat as mode_bits
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from contextlib import suppress
 from functools import lru_cache
 
@@ -19,6 +19,7 @@ from volgraph.graph.lazy_attrs import define, field
 
 from ..name_rules import check_name
 from .places import READ_DIRECTORY, Place
+from .watched_paths import WatchedPaths
 
 NEW = b"volgraph.new"
 """The folder of objects that are being made. The next start removes leftovers of a crash."""
@@ -27,6 +28,8 @@ STAGED = b".handle"
 
 DIRECTORIES_MAX = 256
 """How many directories are kept open."""
+GIVEN_UP_MAX = 16
+"""How many directories stay open after they were given up. One fop gives up fewer."""
 NAMES_MAX = 8192
 """How many names of handles are cached."""
 DEPTH_MAX = 4096
@@ -182,6 +185,13 @@ class Directories:
     _standing: dict[Place, tuple[int, Gfid]] = field(factory=dict, init=False)
     """The inode number and gfid of each open directory whose handle is known to lead to this place."""
     _unreadable: set[int] = field(factory=set, init=False)
+    paths: dict[Gfid, bytes] = field(factory=dict, init=False)
+    """Where the kernel had each open directory when its handle was last found to lead there."""
+    _given_up: deque[int] = field(factory=deque, init=False)
+    watched: WatchedPaths = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.watched = WatchedPaths(self.disk, self.root_fd)
 
     def readable(self, fd: int) -> bool:
         """Whether extended attributes can be read through the descriptor; through a path they cost several times as
@@ -206,7 +216,17 @@ class Directories:
         self.moves(gfid)
         fd = self._open.pop(gfid, None)
         if fd is not None:
+            self.watched.forget(gfid)
             self.disk.close(fd)
+
+    def give_up(self, gfid: Gfid) -> None:
+        """The open directory is not the one of this gfid any more: a person has taken it away. It is closed later, as
+        the present fop may hold its descriptor."""
+        self.moves(gfid)
+        self.watched.forget(gfid)
+        self._given_up.append(self._open.pop(gfid))
+        if len(self._given_up) > GIVEN_UP_MAX:
+            self.disk.close(self._given_up.popleft())
 
     def stands(self, gfid: Gfid, place: Place, st: os.stat_result) -> None:
         """The handle of a directory leads to this place, and the directory is there. Remembered while it is open: for
@@ -222,13 +242,17 @@ class Directories:
 
     def moves(self, gfid: Gfid) -> None:
         """The handle of a directory is about to lead to another place."""
+        self.paths.pop(gfid, None)
         place = self._places.pop(gfid, None)
         if place is not None:
             self._standing.pop(place, None)
 
     def close(self) -> None:
+        self.watched.close()
         while self._open:
             self.disk.close(self._open.popitem()[1])
+        while self._given_up:
+            self.disk.close(self._given_up.pop())
 
     def enter(self, handles: Handles, gfid: Gfid) -> int:
         """Open a directory by its handle, name by name from the nearest open directory above it. ESTALE.

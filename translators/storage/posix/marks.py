@@ -34,6 +34,8 @@ class Marks:
     spare_room: SpareRoom
     _known: dict[Gfid, dict[str, bytes]] = field(factory=dict, init=False)
     """The counters of open files that are being changed."""
+    unchanged: dict[Gfid, None] = field(factory=dict, init=False)
+    """A healer puts files here whose counters it has read. Each change of a counter takes its file out."""
 
     def made(self, gfid: Gfid) -> None:
         """A file was made without counters, and is open. Its first transaction is about to begin."""
@@ -84,6 +86,7 @@ class Marks:
     def _count(
         self, gfid: Gfid, at: Where, before: Mapping[str, bytes], values: Mapping[str, bytes], flags: int
     ) -> None:
+        self.unchanged.pop(gfid, None)
         after = {**before, **values}
         if indexes := marked(after):
             self.index.add(indexes, gfid)
@@ -127,6 +130,7 @@ class Marks:
 
     def _unlist(self, gfid: Gfid, at: Where) -> None:
         """Remove the object from each index that no counter asks for."""
+        self.unchanged.pop(gfid, None)
         self._known.pop(gfid, None)
         if any(gfid in self.index.listed[index] for index in INDEXES):
             self.index.keep(marked(self.metadata.counters(gfid, at)), gfid)

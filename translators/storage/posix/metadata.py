@@ -60,6 +60,11 @@ class InodeMetadata:
         if new:
             self._remember_pathless(gfid)
 
+    def record_with(self, gfid: Gfid, at: Where, st: os.stat_result, place: Place, values: Mapping[str, bytes]) -> None:
+        """Give a new object its gfid, and these attributes."""
+        self.record(gfid, at, st, place, new=True)
+        self.set_all(gfid, at, values)
+
     def forget(self, gfid: Gfid) -> None:
         """The object is gone."""
         self._pathless.discard(gfid)
@@ -162,7 +167,7 @@ class InodeMetadata:
     def all(self, gfid: Gfid, at: Where) -> dict[str, bytes]:
         """Every attribute that callers may see."""
         shown = filterfalse(is_bookkeeping, self.keys(gfid, at))
-        return {key: value for key in shown if (value := self.get(gfid, at, key)) is not None}
+        return {key: value for key in shown if (value := self._get(at, key)) is not None}
 
     def some(self, gfid: Gfid, at: Where, wanted: frozenset[str]) -> dict[str, bytes]:
         """Those of these attributes that the object has. Most objects have none. So if there are several to ask for,

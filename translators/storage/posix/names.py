@@ -66,6 +66,7 @@ class NameFops:
             return ReadyReply(self._lookup_gfid(call, loc.gfid))
         if loc.parent in INDEX_OF_GFID:  # its entries name objects, but none stands there
             raise fail(errno.ENOENT, os.fsdecode(loc.name))
+        brick.check_place(loc.parent)
         parent_fd = self._parent(loc)
         if call.uid:
             access_checks.check_search(brick, call, parent_fd)
@@ -79,6 +80,7 @@ class NameFops:
     def _lookup_gfid(self, call: Call, gfid: Gfid) -> LookedUp:
         if gfid in INDEX_OF_GFID:
             return LookedUp(self._index_iatt(gfid))
+        self.node.brick.check_place(gfid)
         try:
             found = self.node.brick.find(gfid)
         except OSError as error:

@@ -40,6 +40,12 @@ def itself(fd: int) -> bytes:
     return b"/proc/self/fd/%d/" % fd
 
 
+@lru_cache(maxsize=1024)
+def link_to(fd: int) -> bytes:
+    """The symlink by which the kernel tells where an open directory is now."""
+    return b"/proc/self/fd/%d" % fd
+
+
 @define(eq=False)
 class Found:
     """An object of the brick, and how system calls reach it: `name` below the open directory `dir_fd`.

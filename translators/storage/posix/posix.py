@@ -187,6 +187,11 @@ class Posix(PosixLife):
         is_plain = type(self) is Posix and not (self.absent or self.works_apart) and self.times.never_existed
         return self.brick if is_plain else None
 
+    @property
+    def gathers_syncs(self) -> bool:
+        """True if an fsync with `GATHERED_SYNC_KEY` syncs all files of the brick."""
+        return self.contents.gathered.possible and not self.works_apart
+
     def lookup(self, call: Call, loc: Loc) -> Awaitable[LookedUp]:
         return self.names.lookup(call, loc)
 

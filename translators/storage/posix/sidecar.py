@@ -20,13 +20,14 @@ import os
 import sqlite3
 import stat as mode_bits
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any, ClassVar
 
 from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph.lazy_attrs import define, field
 
 from ..heal_index import index_of
+from ..name_rules import is_bookkeeping
 from .metadata import InodeMetadata
 from .places import NOWHERE, READ_DIRECTORY, Found, Place, Where
 
@@ -80,7 +81,7 @@ class SidecarMetadata(InodeMetadata):
             self._check_writable()
         self._database = self.disk.database(self.path)
         try:
-            with _os_errors(opening=True):
+            with _OsErrors(opening=True):
                 # Only the owner of the brick opens this file, so sqlite needs no shared memory beside it and no lock
                 # for each statement.
                 self._database.execute("PRAGMA locking_mode = EXCLUSIVE")
@@ -144,6 +145,10 @@ class SidecarMetadata(InodeMetadata):
                 *place,
             )
 
+    def record_with(self, gfid: Gfid, at: Where, st: os.stat_result, place: Place, values: Mapping[str, bytes]) -> None:
+        with self.together():
+            super().record_with(gfid, at, st, place, values)
+
     def forget(self, gfid: Gfid) -> None:
         with self.together():
             self._do("DELETE FROM objects WHERE gfid = ?", gfid)
@@ -189,7 +194,7 @@ class SidecarMetadata(InodeMetadata):
         return [(name, kind, Gfid(gfid)) for name, kind, gfid in rows]
 
     def gfids(self, after: Gfid, most: int) -> list[Gfid]:
-        with _os_errors():
+        with _os_errors:
             rows = self._database.execute(
                 "SELECT gfid FROM objects WHERE gfid > ?1 UNION SELECT gfid FROM xattrs WHERE gfid > ?1"
                 " ORDER BY gfid LIMIT ?2",
@@ -243,7 +248,7 @@ class SidecarMetadata(InodeMetadata):
         self._do("INSERT OR REPLACE INTO lent VALUES (?, ?, ?)", gfid, mode, wider)
 
     def lent(self) -> dict[Gfid, tuple[int, int]]:
-        with _os_errors():
+        with _os_errors:
             rows = self._database.execute("SELECT gfid, mode, wider FROM lent").fetchall()
         return {Gfid(gfid): (mode, wider) for gfid, mode, wider in rows}
 
@@ -275,7 +280,7 @@ class SidecarMetadata(InodeMetadata):
         self._do("INSERT OR REPLACE INTO xattrs VALUES (?, ?, ?)", gfid, os.fsencode(key), bytes(value))
 
     def set_all(self, gfid: Gfid, at: Where, values: Mapping[str, bytes], flags: int = 0) -> None:
-        with self.together():
+        with self.together() if len(values) > 1 else nullcontext():
             for key, value in values.items():
                 self.set(gfid, at, key, value, flags)
 
@@ -286,10 +291,17 @@ class SidecarMetadata(InodeMetadata):
             raise fail(errno.ENODATA, key)
 
     def keys(self, gfid: Gfid, at: Where) -> list[str]:
-        with _os_errors():
+        with _os_errors:
             rows = self._database.execute("SELECT key FROM xattrs WHERE gfid = ? ORDER BY key", (gfid,)).fetchall()
         on_object = [key for key in super().keys(gfid, at) if not key.startswith("trusted.")]
         return [os.fsdecode(row[0]) for row in rows] + on_object
+
+    def all(self, gfid: Gfid, at: Where) -> dict[str, bytes]:
+        found = self._kept(gfid)
+        for key in super().keys(gfid, at):
+            if not key.startswith("trusted.") and (value := self._get(at, key)) is not None:
+                found[key] = value
+        return {key: value for key, value in found.items() if not is_bookkeeping(key)}
 
     def some(self, gfid: Gfid, at: Where, wanted: frozenset[str]) -> dict[str, bytes]:
         found = {key: value for key, value in self._kept(gfid).items() if key in wanted}
@@ -300,7 +312,7 @@ class SidecarMetadata(InodeMetadata):
         return {key: value for key, value in self._kept(gfid).items() if index_of(key) is not None}
 
     def _kept(self, gfid: Gfid) -> dict[str, bytes]:
-        rows = self._all("SELECT key, value FROM xattrs WHERE gfid = ?", gfid)
+        rows = self._all("SELECT key, value FROM xattrs WHERE gfid = ? ORDER BY key", gfid)
         return {os.fsdecode(key): value for key, value in rows}
 
     # --- the database ------------------------------------------------------------------------------------------------
@@ -349,16 +361,16 @@ class SidecarMetadata(InodeMetadata):
             self._database.close()
 
     def _one(self, statement: str, *values: object) -> Any:
-        with _os_errors():
+        with _os_errors:
             return self._database.execute(statement, values).fetchone()
 
     def _all(self, statement: str, *values: object) -> list[Any]:
-        with _os_errors():
+        with _os_errors:
             return self._database.execute(statement, values).fetchall()
 
     def _do(self, statement: str, *values: object) -> int:
         """Run a statement; return the number of changed rows."""
-        with _os_errors():
+        with _os_errors:
             return self._database.execute(statement, values).rowcount
 
 
@@ -379,12 +391,21 @@ def _damaged(how: str) -> OSError:
     )
 
 
-@contextmanager
-def _os_errors(opening: bool = False) -> Iterator[None]:
-    try:
-        yield
-    except sqlite3.Error as error:
-        code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-        if opening and code in _DAMAGED:
-            raise _damaged(str(error)) from error
-        raise fail(_ERRNO.get(code, errno.EIO), f"sidecar: {error}") from error
+@define
+class _OsErrors:
+    """Raises the errors of sqlite as OSError. A generator for this would take as long as a short statement."""
+
+    opening: bool
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if isinstance(error, sqlite3.Error):
+            code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+            if self.opening and code in _DAMAGED:
+                raise _damaged(str(error)) from error
+            raise fail(_ERRNO.get(code, errno.EIO), f"sidecar: {error}") from error
+
+
+_os_errors = _OsErrors(opening=False)

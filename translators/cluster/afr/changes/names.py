@@ -12,6 +12,8 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import attrs
@@ -74,6 +76,10 @@ GONE = b""
 """The entry name under which bricks report the object that a change removed or replaced (`volgraph.stood`)."""
 
 
+class HalfMade(OSError):
+    """Nothing was changed: an earlier change of these names has to be settled first (see `healing.half_made`)."""
+
+
 @define(eq=False)
 class NameChange(Change[R]):
     """A change of the names `touched`: one name, or the old and the new name of a rename."""
@@ -83,6 +89,8 @@ class NameChange(Change[R]):
     """The directory that the change removes or replaces, if there is one."""
     begin_newborn: Callable[[Gfid], None] | None = None
     """For a `create`: called when it was sent, with the gfid of the new file."""
+    settled: bool = field(kw_only=True, default=False)
+    """A healer has just done what it can about half-made changes."""
     let_go: Callable[[], None] | None = field(init=False, default=None)
     """For the removal of a directory in an open transaction: gives back the directory itself, which was kept locked."""
 
@@ -95,6 +103,24 @@ class NameChange(Change[R]):
             if good & self.transaction.live:
                 behind |= self.transaction.live - good
         return behind
+
+    def operate(self) -> Phases[None]:
+        if self.transaction.in_doubt and not self.settled and (yield from self._may_be_half_made()):
+            self.error = HalfMade(errno.ESTALE, os.strerror(errno.ESTALE))
+        else:
+            yield from super().operate()
+
+    def _may_be_half_made(self) -> Phases[bool]:
+        """The names are locked, so good copies differ in them only if a change has ended half way."""
+        transaction = self.transaction
+
+        def ask(place: Loc, to: Answers[Any], nodes: Sequence[Translator]) -> None:
+            to.wind(nodes, Translator.lookup, transaction.afr.copies.own_call(), place)
+
+        for place in [Loc(parent=loc.parent, name=loc.name) for loc in self.touched]:
+            if disagree((yield transaction.phase("look", transaction.good & transaction.live, partial(ask, place)))):
+                return True
+        return transaction.has_unblamed_away
 
     def conclude(self) -> None:
         self.over = True
@@ -384,6 +410,11 @@ class NameChanges:
                     settled_in = self._afr.copies.generation
                     await self._settle(touched)
                     shared = await self._enter(call, Loc(directory), names)
+                if shared.in_doubt:
+                    self._transactions.leave(shared, names)
+                    self._transactions.contended(directory, is_dir=True)
+                    self._afr.healer.wake_later()
+                    return await self._change_alone(call, touched, emptied, how)
                 change: Change[R] = NameChange(shared, *how)
                 if not self._transactions.try_at_once(shared, names, change):
                     await self._transactions.finish(shared, names, change)
@@ -434,6 +465,7 @@ class NameChanges:
         emptied: Loc | None,
         how: Sequence[Any],
         without: frozenset[int] = NOBODY,
+        settled: bool = False,
     ) -> Change[Any]:
         """The same in a transaction of its own. `how`: the arguments of the `NameChange`, after the transaction.
         `without`: the copies that are to miss the change."""
@@ -449,7 +481,10 @@ class NameChanges:
                 await readable_for(self._afr, call, Loc(emptied.gfid))
             transaction = Transaction(self._afr, Kind.ENTRY, locks, [*map(Loc, directories)])
             transaction.live -= without
-            return await carried_out_alone(NameChange(transaction, *how))
+            with suppress(HalfMade):
+                return await carried_out_alone(NameChange(transaction, *how, settled=settled))
+        await self._afr.healer.settle_half_made(directories)
+        return await self._change_alone(call, touched, emptied, how, without, settled=True)
 
     async def move(
         self, call: Call, old: Loc, new: Loc, spare: Callable[[Gfid], Awaitable[None]] | None = None
@@ -457,21 +492,20 @@ class NameChanges:
         """Rename an object. A good copy tells what it replaces. If that is a folder, no client may put a name into it
         until it is gone. `spare` is called with the gfid of what is replaced, unless the caller has seen all of it.
 
-        If the caller has seen nothing at the new name, local bricks are not asked first: they refuse the move if
+        If the caller has seen nothing at the new name, our bricks are not asked first: they refuse the move if
         something stands there.
         """
         afr, place = self._afr, Loc(NULL_GFID, new.parent, new.name)
+        are_good = self._transactions.holds_good_copies(new.parent) or may_lock_and_mark(afr, (new.parent,))
+        is_taken_for_free = new.gfid == NULL_GFID and are_good and afr.children_refuse_others
         # A strict read of a directory waits for its lock, which this move would hold: it would wait for itself.
-        at_once = afr.servers and not afr.strict_reads and not self._sharing_is_on
+        at_once = afr.servers and not afr.strict_reads and not self._sharing_is_on and not is_taken_for_free
         if at_once and may_lock_and_mark(afr, (old.parent, new.parent)):
             try:
                 looking = self.replaced(call, place, may_wait=False)
                 return await self._move_while_looking(call, old, new, looking, spare is not None)
             except LookFirst:
                 pass
-        is_taken_for_free = (
-            new.gfid == NULL_GFID and afr.children_refuse_others and self._transactions.is_plain(new.parent)
-        )
         replaced = None if is_taken_for_free else await self.replaced(call, place)
         while True:
             if spare is not None and replaced is not None and _may_be_unseen(self._afr, replaced, new.gfid):
@@ -591,7 +625,7 @@ class NameChanges:
             return None
         outer = await self._enter(call, directory, names)
         inner = transactions.entered(removed, ALL_NAMES)
-        if inner is not None and outer.live <= inner.live:
+        if inner is not None and outer.live <= inner.live and not outer.in_doubt:
             return outer, inner
         if inner is not None:
             transactions.leave(inner, ALL_NAMES)

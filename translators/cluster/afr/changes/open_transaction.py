@@ -50,8 +50,12 @@ class OpenTransaction(Transaction):
         return self.gfids[0]
 
     def is_plain(self) -> bool:
-        """True if the transaction is open and not in use, and every copy takes part, is good and needs no server."""
-        if self.closing or self.users or not self.opened_at or self.afr.servers:
+        """True if it `holds_good_copies`, is not in use, and needs no server."""
+        return not self.users and not self.afr.servers and self.holds_good_copies()
+
+    def holds_good_copies(self) -> bool:
+        """True if the transaction is open, and every copy takes part and is good."""
+        if self.closing or not self.opened_at:
             return False
         return len(self.live) == len(self.good_in_all) == len(self.afr.copies.keys.pending)
 

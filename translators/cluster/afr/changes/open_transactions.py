@@ -403,9 +403,9 @@ class OpenTransactions:
     def is_open(self, gfid: Gfid) -> bool:
         return gfid in self._by_gfid
 
-    def is_plain(self, gfid: Gfid) -> bool:
+    def holds_good_copies(self, gfid: Gfid) -> bool:
         transaction = self._by_gfid.get(gfid)
-        return transaction is not None and transaction.is_plain()
+        return transaction is not None and transaction.holds_good_copies()
 
     def goes_on_without_a_child(self, gfid: Gfid) -> bool:
         """Has the object's transaction dropped a child that is up? It has refused an earlier change."""

@@ -109,6 +109,10 @@ class Transaction:
     """For the bytes of a file: the copies that are to hold none. They get no change, and count as witnesses."""
     pre_op_sent: Answers[Any] | None = field(init=False, default=None)
     """The answers, if lock and pre-op were sent before `begin`."""
+    _own_marks: int = field(init=False, default=1)
+    """For names: how many dirty marks of this client its pre-op meets on a directory, at most."""
+    _left_marked: Mapping[int, Record] = field(init=False, default={})
+    """The children that have more dirty marks than these, with their marks."""
     _asked: bool = field(init=False, default=False)
     """A child has answered the pre-op."""
     _not_found: dict[int, Loc | Fd] = field(init=False, factory=dict)
@@ -167,6 +171,19 @@ class Transaction:
         return not self._unblamed or (bool(self.behind) and not self.afr.copies.quorum.met(self.good & self.live))
 
     @property
+    def in_doubt(self) -> bool:
+        """For names: another client is changing some, or has died while it did. So good copies may differ."""
+        if not self._left_marked or self.good.isdisjoint(self._left_marked):
+            return False
+        return len(self.good & self.live) > 1 or self.has_unblamed_away
+
+    @property
+    def has_unblamed_away(self) -> bool:
+        """For a transaction `in_doubt`: a server is away that will count as a good copy when it is back."""
+        away = set(range(len(self.afr.children))) - self.afr.copies.up if self.afr.servers else ()
+        return any(not marks.pending[child][Kind.ENTRY] for marks in self._left_marked.values() for child in away)
+
+    @property
     def witnesses(self) -> frozenset[int]:
         """The stand-ins that take part."""
         return self.stand_ins & self.live
@@ -206,6 +223,7 @@ class Transaction:
     def begin_in_one_message(self) -> Phases[bool]:
         """Lock and pre-op. False: a child has refused, and no lock or mark is left. The transaction may begin again,
         step by step."""
+        self._count_own_marks()
         for child, changelog in (yield from lock_and_mark(self)):
             self.announced = True
             self._read_blame(child, changelog)
@@ -363,6 +381,7 @@ class Transaction:
         """Mark each object as changing, and read which copies are blamed. Returns False if the change may not go on.
         Then the marks are taken back, and the locks given back."""
         self.announced = True
+        self._count_own_marks()
         values = self.announcement
         for number, target in enumerate(self.marked, 1):
             answers = self.pre_op_sent
@@ -378,6 +397,22 @@ class Transaction:
                 return False
         return True
 
+    def _count_own_marks(self) -> None:
+        """The pre-op is about to be sent."""
+        for gfid in self.gfids if self.kind is Kind.ENTRY else ():
+            own = self.afr.copies.announcing.setdefault(gfid, set())
+            own.add(self)
+            self._own_marks = max(self._own_marks, len(own))
+
+    def _disown_marks(self) -> None:
+        """The marks are about to be taken back, or are left to a healer."""
+        announcing = self.afr.copies.announcing
+        for gfid in self.gfids if announcing else ():
+            if (own := announcing.get(gfid)) is not None:
+                own.discard(self)
+                if not own:
+                    del announcing[gfid]
+
     def _read_blame(self, child: int, changelog: Mapping[str, bytes]) -> None:
         """Take in which copies one child blames, and whether it is complete itself. `changelog` is its answer to the
         pre-op."""
@@ -387,6 +422,8 @@ class Transaction:
             return  # it blames no copy, and no other change is announced
         record = Record.read(keys, changelog)
         lacks = [*enumerate(record.pending)]
+        if self.kind is Kind.ENTRY and record.dirty[Kind.ENTRY] > self._own_marks:
+            self._left_marked = {**self._left_marked, child: record}
         if self.kind is Kind.DATA and record.stand_ins:
             self._unblamed -= record.stand_ins
             self.good, self.good_in_all = self.good - record.stand_ins, self.good_in_all - record.stand_ins
@@ -517,6 +554,7 @@ class Transaction:
 
     def _post_op(self, marked: Sequence[Loc | Fd]) -> Phases[None]:
         """Take back the marks of the pre-op, blame the copies that missed a change, and unlock."""
+        self._disown_marks()
         owed = self.blamed - self.on_record
         if self.announced and not owed and take_chains(self.afr, self.live):
             yield from unmark_and_unlock(self, dict.fromkeys(self.live, len(marked)))
@@ -568,6 +606,7 @@ class Transaction:
 
     def _unlock(self) -> Phases[None]:
         """Give back every lock. A child that is out of reach drops its locks when the connection ends."""
+        self._disown_marks()
         granted, self.granted = self.granted, []
         answers: Answers[Any] = Answers()
         for lock in self.locks:
@@ -585,7 +624,10 @@ class Transaction:
     @property
     def announcement(self) -> dict[str, bytes]:
         """The xattrop values of the pre-op."""
-        return self.afr.copies.keys.pre_op(self.kind, self.own_mark)
+        keys = self.afr.copies.keys
+        if self.kind is Kind.ENTRY and not self.own_mark and self.afr.reaches_only_our_servers:
+            return keys.beside_own_mark
+        return keys.pre_op(self.kind, self.own_mark)
 
     def settlement(self, owed: Collection[int] = ()) -> dict[str, bytes]:
         """The xattrop values of the post-op, which blames the copies `owed`."""

@@ -12,7 +12,7 @@ import os
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from itertools import product
 from typing import TypeAlias, TypeVar
 
@@ -37,28 +37,32 @@ from ..changelog import ZEROS, Kind
 from ..copies import QUICK_BYTES_MAX
 from ..reads.indices import INDICES, MISSED, UNDER_CHANGE, index_of
 from ..reads.listing import ASIDE, inside
+from ..reads.lookup import lookup
 from ..replica_set import ReplicaSet
 from .at_work import AtWork
 from .contents import keep_edits
 from .deadlocks import choose_leaders, forget_those_that_have_left, homes_of, is_below, way_up, without_place
 from .examining import examine_contents
 from .faults import Faults
+from .half_made import settle_half_made
 from .healing import (
     NAMES_IN_MESSAGE,
     AfterOthers,
     CameOrWent,
     Damaged,
+    HealedFile,
     Healing,
     NotNow,
     OthersAtWork,
     Result,
     Run,
     SplitBrain,
-    lacking,
+    name_in_report,
     never,
     nothing,
 )
 from .history import heal_ended
+from .left_files import forget_left_files
 from .marks_of_moves import forget_moves, speaks_of_moves
 from .names import heal_one_name
 from .number_of_copies import NumberOfCopies, give_up_unfinished, remove_surplus, want_copies
@@ -89,6 +93,12 @@ AFTER_ACCEPT_MAX = 100
 """So many heals are kept for the command that has accepted a copy: it may have been killed."""
 OTHERS_SECONDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
 """The pauses of a heal that a person has asked for, if all that is left is in the hands of another program's healer."""
+TOLD_PAUSE_SECONDS = 8.0
+"""Before this one of them the person hears why the heal waits."""
+WAITS_FOR_ANOTHER_HEALER = (
+    "waiting up to a minute for another program, which heals what is left. If a program that uses the volume is stopped"
+    " (Ctrl-Z, a debugger), let it go on (fg, kill -CONT) or end it"
+)
 PLACING_ROUNDS = 3
 """How often a lookup heals the directories above one that was moved by hand."""
 PAUSE_SECONDS, PAUSE_SECONDS_MAX = 1.0, 600.0
@@ -431,6 +441,8 @@ class Crawler:
     async def _heal(self, gfid: Gfid | None, run: WholeRun) -> HealReport:
         everything = run.thorough or run.resolving
         waiting = {gfid} if gfid is not None else await self.candidates(everything)
+        if gfid is None and run.thorough:  # no name leads to a file that a person has moved out of a disk
+            waiting |= await self.marked() or set()
         run.suspicious.update(self.lacking if gfid is None and run.is_asked_for else ())
         await self._pass_over(run, waiting)
         if gfid is None and not everything and waiting and (later := await self._marked_by_glusterfs()):
@@ -440,6 +452,7 @@ class Crawler:
             run.suspicious |= homes
             await self._pass_over(run, homes | hidden)
         if gfid is None:
+            await self._forget_left_files(run)
             await self._end_deadlocks(run)
         if run.moved and gfid is None and run.clean and len(self.afr.copies.up) == len(self.afr.children):
             await self._forget_moves(run)
@@ -468,6 +481,14 @@ class Crawler:
         hidden = [key for key, place in run.strays.items() if place.name.startswith(ASIDE)]
         shown = [(child, gfid) for hiding, gfid in hidden for child in sorted(self.afr.copies.up - {hiding})]
         return await homes_of(self.afr, run, shown)
+
+    async def _forget_left_files(self, run: WholeRun) -> None:
+        """The search reads the whole tree. While a directory is hindered, files may wait for that: then only a heal
+        searches that reads the tree anyway."""
+        if run.waiting and (run.thorough or not run.hindered):
+            for gfid in await forget_left_files(self.afr, run, run.waiting - without_place(run)):
+                run.waiting.discard(gfid)
+                run.outcome.pop(gfid, None)
 
     async def _end_deadlocks(self, run: WholeRun) -> None:
         """While directories wait for nothing but each other: compare all in which the objects without a place stand. If
@@ -523,6 +544,8 @@ class Crawler:
             if not order:
                 break
             if run.meets_others and not run.mended and (pause := next(run.pauses, None)) is not None:
+                if pause == TOLD_PAUSE_SECONDS:
+                    log.warning("%s: %s", self.afr.name, WAITS_FOR_ANOTHER_HEALER)
                 await self.afr.seams.clock.sleep(pause)
             elif not (run.mended or counted):
                 if run.searches_places or not run.with_two_places:
@@ -567,10 +590,15 @@ class Crawler:
         turns.alone.update(dict.fromkeys(left))
         self._note_files(healed, run)
 
-    def _note_files(self, healed: Iterable[Healing], run: WholeRun) -> None:
-        for healing in healed:
-            run.note(Result.HEALED, self._item(healing))
-            run.names.pop(healing.gfid, None)  # the item has its path, and no path leads through a file
+    def _note_files(self, healed: Iterable[HealedFile], run: WholeRun) -> None:
+        @cache
+        def named(children: frozenset[int]) -> tuple[str, ...]:
+            return self._named(tuple(name_in_report(self.afr, child) for child in sorted(children)))
+
+        for file in healed:
+            path = run.path_of(file.gfid)
+            run.note(Result.HEALED, HealItem(file.gfid, named(file.sinks), named(file.sources), path=path))
+            run.names.pop(file.gfid, None)  # the item has its path, and no path leads through a file
 
     async def _heal_one(self, gfid: Gfid, run: WholeRun, turns: Turns, rests: Callable[[], None] = nothing) -> None:
         """Heal one object. Those that have to be healed because of it are added to the `turns`."""
@@ -655,8 +683,7 @@ class Crawler:
 
     def _item(self, healing: Healing) -> HealItem:
         """What is reported of this object. `sources` are the copies that no copy has blamed."""
-        blamed = healing.blamed or lacking(healing.found)
-        sources = healing.found.keys() - blamed - healing.stand_ins
+        blamed, sources = healing.roles()
         removed, came_back = healing.name_changes()
         return HealItem(
             healing.gfid,
@@ -816,6 +843,25 @@ class Crawler:
         have different objects there, or if too few copies have the name. Contents follow in the background. False: it
         cannot be done now. `frees`: the caller is about to change the name."""
         return await self._settle(Run(), directory, name, frees)
+
+    async def settle_way(self, directory: Gfid) -> None:
+        """The same for each name on the way to a directory, which a copy lacks."""
+        parent, call = ROOT_GFID, self.afr.copies.own_call()
+        with suppress(OSError):
+            for name in filter(None, (await path_of_directory(self.afr, directory)).split(b"/")):
+                await self.settle(parent, name)
+                parent = (await lookup(self.afr, call, Loc(parent=parent, name=name), settled=True)).iatt.gfid
+
+    async def settle_half_made(self, directories: Collection[Gfid], waits: bool = True) -> None:
+        """See `half_made`. A caller waits; contents follow in the background. Unless it `waits` for other clients,
+        directories that they have locked are left out."""
+        run = Run()
+        with suppress(OSError), self._faults.as_errors("what a caller waits for"):
+            marked = {*directories, *(await self.marked([UNDER_CHANGE]) or ())}
+            await settle_half_made(self.afr, run, marked, untold, waits)
+            for gfid, remarks in run.remarks.items():
+                await self._log_remarks(gfid, remarks)
+        self.wake()
 
     async def heal_directory(self, gfid: Gfid) -> None:
         """Heal the names of a directory while a caller waits, and take its marks back. What cannot be done now stays on

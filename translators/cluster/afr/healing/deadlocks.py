@@ -71,9 +71,15 @@ async def choose_leaders(afr: ReplicaSet, run: Run, gfids: Collection[Gfid]) -> 
         run.ranks = _ranked(afr, run, directories)
     for gfid, having in copies.items():
         ranks = run.ranks if gfid in directories else _ranked(afr, run, {gfid: having})
+        if gfid not in directories:  # a copy still has a file that a person has moved out of its brick
+            having = {child: having[child] for child in having if await _has_name(afr, run, child, gfid)} or having
         leader = run.leaders[gfid] = next(child for child in ranks if child in having)
         run.strays.pop((leader, gfid), None)
     return bool(copies)
+
+
+async def _has_name(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> bool:
+    return (child, gfid) in run.strays or bool(await way_up(afr, run, child, gfid))
 
 
 async def _copies_of(afr: ReplicaSet, gfid: Gfid) -> dict[int, Iatt]:

@@ -188,6 +188,15 @@ class Run:
         return NamedPath(path or b"/")
 
 
+@define
+class HealedFile:
+    """A file of a batch that is equal on all copies now."""
+
+    gfid: Gfid
+    sinks: frozenset[int]
+    sources: frozenset[int]
+
+
 @define(eq=False)
 class Healing:
     """One object while it is healed."""
@@ -231,7 +240,7 @@ class Healing:
     came_back: dict[bytes, int] = field(init=False, factory=dict)
     """Names in this directory that may have been removed, each with the child that still had it (see
     `Names._comes_back`). Each counts once, however many copies get it."""
-    made_whole: Sequence[Healing] = field(init=False, default=())
+    made_whole: Sequence[HealedFile] = field(init=False, default=())
     """The files in this directory that copies lacked, and that are equal on all copies now."""
     _on_record: OnRecord | None = field(init=False, default=None)
     seconds_left: float = field(init=False, default=math.inf)
@@ -283,6 +292,11 @@ class Healing:
         versions = {self.name(child): copy.iatt for child, copy in sorted(copies.items())}
         return SplitBrain(Conflict.between(reason, versions))
 
+    def roles(self) -> tuple[frozenset[int], frozenset[int]]:
+        """For the report: the copies that were blamed, and the others that hold the bytes."""
+        blamed = frozenset(self.blamed or lacking(self.found))
+        return blamed, frozenset(self.found) - blamed - self.stand_ins
+
     def name_changes(self) -> tuple[tuple[NameChange, ...], tuple[NameChange, ...]]:
         """Those `removed`, and those that `came_back`."""
         return tuple(self.removed), tuple(NameChange(self.name(child), name) for name, child in self.came_back.items())
@@ -309,9 +323,7 @@ class Healing:
         return self.afr.children[number]
 
     def name(self, number: int) -> str:
-        copies = self.afr.copies
-        is_left_out = number >= len(copies.children) and number in copies.left_out
-        return copies.name_of(number) + (" (not in this spec)" if is_left_out else "")
+        return name_in_report(self.afr, number)
 
     @property
     def away(self) -> list[int]:
@@ -729,6 +741,12 @@ class Healing:
             if error.errno == errno.EAGAIN:
                 raise OthersAtWork("another healer is at work: try again") from error
             raise NotNow(str(error)) from error
+
+
+def name_in_report(afr: ReplicaSet, number: int) -> str:
+    copies = afr.copies
+    is_left_out = number >= len(copies.children) and number in copies.left_out
+    return copies.name_of(number) + (" (not in this spec)" if is_left_out else "")
 
 
 def lacking(copies: Mapping[int, Copy]) -> set[int]:

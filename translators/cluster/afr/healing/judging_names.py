@@ -18,8 +18,9 @@ from ..changelog import Kind, Record
 from ..on_record import OnRecord, is_what_it_missed, missed_at, missed_by_copies, was_removed
 from ..reads.competing import are_successors, competing
 from ..reads.inspecting import ABSENT, look_for_moves, placing_copies
+from ..reads.interrupted import interrupted, seems_replaced
 from ..reads.listing import ASIDE, entries_of, list_all
-from ..verdict import Copy, conflict, standing
+from ..verdict import Copy, conflict, standing, taking_part
 from .comparing import compare_bytes
 from .healing import Healing, SplitBrain
 from .later_writes import was_written_later
@@ -70,6 +71,8 @@ class Judge:
     - A `silent` copy may have lost any change. So may one that is blamed, and has lost its power like all others."""
     silent: frozenset[int] = field(init=False)
     """The copies that lost their power, and say nothing about the names here (see `Suspects.silent`)."""
+    interrupted: frozenset[int] = field(init=False)
+    """See `reads.interrupted`."""
     _stood: dict[tuple[int, Gfid], Stood] = field(init=False)
     """By copy and object: what is on record of it, at any name."""
 
@@ -78,6 +81,7 @@ class Judge:
         self.silent = self.healing.afr.suspects.silent(self.healing.copies) - self.sources
         lost_power = self.silent | self.healing.afr.suspects.children - self.sources
         self.named = frozenset(named - self.healing.afr.copies.unfilled - lost_power)
+        self.interrupted = interrupted(self.healing.afr, self.healing.copies, self.sources)
         self._stood = {}
         for child, stood in (part for parts in self.missed.values() for part in parts.items()):
             for each in stood.each:
@@ -93,7 +97,7 @@ class Judge:
     def may_link(self, name: bytes, child: int) -> bool:
         """May the copy get this name as a second name of an object that it has already? Not if the volume has changed
         nothing here: then a person has renamed the file on that copy."""
-        return self.outcome_unknown or self.outdated(name, child)
+        return self.outcome_unknown or child in self.interrupted or self.outdated(name, child)
 
     async def decide(self, name: bytes, holding: Mapping[int, Iatt]) -> Decision:
         """What is to stand at a name. `holding` is what the copies have there. The steps, in their order:
@@ -110,6 +114,9 @@ class Judge:
             return Decision(iatts[0], frozenset(holding))
         competitors = await competing(self.healing.afr, self.healing.gfid, name, holding)
         stale = {child for child, iatt in holding.items() if await self._is_stale(name, child, holding)}
+        rest = holding.keys() - stale
+        if rest and all(self._seems_replaced(name, child, holding[child]) for child in rest):
+            return Decision(None, self.sources, beside=frozenset(rest))
         if len(holding) == 1 and not stale and not self.outcome_unknown:  # the others have missed that it was made
             return Decision(iatts[0], frozenset(holding))
         if len(stale) == len(self.healing.members) and UNKNOWN in self.missed.get(name, {}).values():
@@ -119,9 +126,7 @@ class Judge:
         if not holding:
             return Decision(None, self.sources)
         good = {
-            child: iatt
-            for child, iatt in holding.items()
-            if child in self.sources or not (self.outcome_unknown or self.outdated(name, child))
+            child: iatt for child, iatt in holding.items() if child in self.sources or not self.may_link(name, child)
         }
         differ = bool(conflict(list(good.values())))
         if self.outcome_unknown and good and (differ or len(good) < len(self.sources)):
@@ -133,13 +138,19 @@ class Judge:
 
     # --- what is stale -----------------------------------------------------------------------------------------------
 
+    def _seems_replaced(self, name: bytes, child: int, iatt: Iatt) -> bool:
+        """It must not come back as the present version. But nothing proves that it is an old one, so it is kept."""
+        is_ours = child in self.interrupted and (name, child) not in self.by_hand
+        return is_ours and seems_replaced(iatt, self.missed.get(name, {}).get(child))
+
     async def _is_stale(self, name: bytes, child: int, holding: Mapping[int, Iatt]) -> bool:
         """Has the volume removed what a copy has at a name, or moved it elsewhere? The cases, in their order:
 
         1. A killed heal has left it there: yes.
         2. It had no gfid, so a person has put it there: no.
         3. One copy decides where the object stands (see `deadlocks`): no on that copy, yes for a directory on others.
-        4. The copy lost its power, and may have lost that the volume removed the object: `_came_back`.
+        4. The copy lost its power, and may have lost that the volume removed the object: `_came_back`. If it was
+           `interrupted`: yes, if a good copy has the object; else the record of it at any name counts below.
         5. No record tells what stood at this name before: `_is_stale_without_record`. The same if the copy is being
            filled and has another object there: the record may be about a time before its disk was restored. But a file
            is stale if its own record says that the volume has removed it.
@@ -163,6 +174,10 @@ class Judge:
         if child in self.silent:
             return await self._came_back(child, iatt)
         stood = self.missed.get(name, {}).get(child)
+        if child in self.interrupted:
+            if await self.healing.any_has(self.sources, iatt.gfid):
+                return True
+            stood = self._stood.get((child, iatt.gfid), stood)
         if stood is None:
             return await self._is_stale_without_record(name, child, iatt)
         # The object may have been moved to this name just when the copy went. The record then has it at the old name.
@@ -312,7 +327,8 @@ class Judge:
         """Decide after a change of which the outcome is unknown. Both results are allowed, as no caller was told of a
         success. But no object may be lost, and a moved one has only one place. So `standing` lets the copies vote."""
         copies = {gfid: await self._copies_at_any_name(gfid) for gfid in {iatt.gfid for iatt in good.values()}}
-        gfid, by = standing(good, copies, self.sources, self.healing.afr.copies.quorum.majority)
+        majority, took_part = self.healing.afr.copies.quorum.majority, taking_part(self.healing.copies)
+        gfid, by = standing(good, copies, self.sources, majority, took_part)
         if gfid is None:
             return Decision(None, by)
         losers = [child for child, iatt in holding.items() if iatt.gfid != gfid]
@@ -368,7 +384,7 @@ class Judge:
            unless it is to be discarded. SplitBrain: there is no policy, or it cannot tell.
         4. Anything else: it is kept beside.
         """
-        first, healing = good[min(good)], self.healing
+        first, healing = await self._first_of(name, good), self.healing
         versions = {child: iatt for child, iatt in holding.items() if child in good or child in competitors}
         merged, other = await self._compared(first, holding, competitors)
         if chosen := not other.isdisjoint(versions):
@@ -380,6 +396,23 @@ class Judge:
         chosen = chosen or any(healing.name(child) == healing.policy.source for child in by & competitors)
         apart = frozenset([child for child in merged if await self._has_own_past(name, child, holding, first)])
         return Decision(first, by, beside=other | apart, merged=merged - apart, chosen=chosen)
+
+    async def _first_of(self, name: bytes, good: Mapping[int, Iatt]) -> Iatt:
+        """The object of the first copy, unless that is a person's copy of another one. The original stands then:
+
+        - The person has moved it away. If it lost the name, it would wait to be moved to a place outside the brick.
+        - The volume has appended to it since.
+        """
+        model, *others = sorted(good)
+        first = good[model]
+        for child in others if first.is_file else ():
+            iatt = good[child]
+            if not iatt.is_file or iatt.nlink > 1 or iatt.gfid == first.gfid:
+                continue
+            has_grown = (name, model) in self.by_hand and iatt.size > first.size
+            if (has_grown or await self.healing.has(model, iatt.gfid)) and await self._alike(child, model, good):
+                return iatt
+        return first
 
     async def _has_own_past(self, name: bytes, child: int, holding: Mapping[int, Iatt], first: Iatt) -> bool:
         """Must a copy's directory stay apart from the `first` one? Yes if the volume has removed it, if a copy has

@@ -32,7 +32,7 @@ from volgraph.graph.whole_files import WholeFile
 from ..changelog import COUNTERS, NONE, Record, made_whole
 from ..replica_set import ReplicaSet
 from ..verdict import Copy
-from .healing import Healing, Run
+from .healing import HealedFile, Run
 from .simple_files import BYTES_MAX, need_of_missing
 from .small_files import AT_ONCE, BATCH_MAX, Batch, SmallFile, can_heal_many
 
@@ -49,14 +49,14 @@ class MissingFile:
 def can_make_whole(afr: ReplicaSet, run: Run) -> bool:
     """May small files be made with their contents? Not if a child does not know how, or is to hold no bytes; nor if the
     spec leaves out a copy: what that one misses has to be told to the new copies, too."""
-    return can_heal_many(afr, run) and afr.whole_files and not (run.makes_none_whole or afr.copies.left_out)
+    return can_heal_many(afr, run) and afr.whole_files and not afr.copies.left_out
 
 
 @define(eq=False)
 class MissingFiles(Batch):
     """The missing files of one directory. Its names must be locked."""
 
-    healed: list[Healing] = field(init=False, factory=list)
+    healed: list[HealedFile] = field(init=False, factory=list)
     """The files that are equal on all copies now."""
     begun: set[Gfid] = field(init=False, factory=set)
     """The files that were made on any child, healed or not."""
@@ -67,7 +67,7 @@ class MissingFiles(Batch):
     async def make(self, files: Iterable[MissingFile]) -> set[tuple[bytes, int]]:
         """Steps 1 to 4. Returns the names that were made, with the child."""
         made, left = set[tuple[bytes, int]](), iter(files)
-        while not self._refused and (some := list(islice(left, AT_ONCE))):
+        while not (self._refused or self.run.makes_none_whole) and (some := list(islice(left, AT_ONCE))):
             self._missing = {each.gfid: each for each in some}
             with self.afr.transactions.released(self._missing.keys()):
                 made |= await self._make(some)
@@ -79,6 +79,9 @@ class MissingFiles(Batch):
     async def end(self) -> None:
         """Step 5. What is not healed by then stays marked, for the heal of the file itself."""
         self.healed += await self.absolve()
+        await self.unlock_all()
+
+    async def unlock_all(self) -> None:
         await self.unlock(self.files)
         self.files = []
 

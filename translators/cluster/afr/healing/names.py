@@ -9,7 +9,8 @@ from __future__ import annotations
 import logging
 import os
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
 
 from volgraph.graph import NULL_GFID, Gfid, Iatt, Loc, ObjectsChanged
 from volgraph.graph.errors import DAMAGED
@@ -36,6 +37,9 @@ from .simple_files import BYTES_MAX
 from .stand_ins import nobody_has_bytes
 from .versions import remember_versions
 
+if TYPE_CHECKING:
+    from .disk_to_disk import DiskToDisk
+
 log = logging.getLogger("volgraph.afr")
 
 PROBLEMS_IN_MESSAGE = 5
@@ -50,18 +54,20 @@ async def heal_names(healing: Healing, found: Callable[[Gfid], None]) -> bool:
     direction, everyone = healing.directed(Kind.ENTRY), frozenset(healing.members)
     names = await _names_of(healing, found)
     await names.read()
-    missing = MissingFiles(healing.afr, healing.run)
+    batches = _batches(healing)
     try:
         names.tell_of_two_successors()
-        await names.heal(missing if can_make_whole(healing.afr, healing.run) else None)
-        if missing.files:
-            healing.rests()
-            await missing.end()
+        await names.heal(batches)
+        for batch in batches:
+            if batch.files:
+                healing.rests()
+                await batch.end()
     finally:
-        await missing.unlock(missing.files)
-        healing.made_whole = missing.healed
-        for gfid in missing.begun - {file.gfid for file in missing.healed}:
-            found(gfid)
+        for batch in batches:
+            await batch.unlock_all()
+            healing.made_whole = [*healing.made_whole, *batch.healed]
+            for gfid in batch.begun - {file.gfid for file in batch.healed}:
+                found(gfid)
     standing = {name: each.iatt for name, each in names.decisions.items() if each.iatt is not None}
     healing.run.names |= {iatt.gfid: (healing.gfid, name) for name, iatt in standing.items()}
     if names.split:
@@ -83,6 +89,18 @@ async def heal_names(healing: Healing, found: Callable[[Gfid], None]) -> bool:
     await forget_removed_directories(healing, await healing.on_record(), everyone)
     await healing.absolve(Kind.ENTRY, everyone)
     return names.changed or not names.damaged
+
+
+def _batches(healing: Healing) -> Sequence[DiskToDisk | MissingFiles]:
+    """What may make small files with their contents, the quickest first."""
+    afr, run = healing.afr, healing.run
+    if not can_make_whole(afr, run):
+        return ()
+    if afr.servers:
+        return [MissingFiles(afr, run)]
+    from .disk_to_disk import DiskToDisk  # here: it imports storage/posix, which a client of servers does not need
+
+    return DiskToDisk(afr, run), MissingFiles(afr, run)
 
 
 async def heal_one_name(healing: Healing, name: bytes, found: Callable[[Gfid], None], frees: bool = False) -> bool:
@@ -229,18 +247,19 @@ class Names:
             if not holding:
                 del self.holders[name]
 
-    async def heal(self, missing: MissingFiles | None = None) -> None:
-        """First remove what is in the way at any name. Then put what is missing there: small files whole, if there is
-        a batch for `missing` ones."""
+    async def heal(self, batches: Sequence[DiskToDisk | MissingFiles] = ()) -> None:
+        """First remove what is in the way at any name. Then put what is missing there: small files whole, by the
+        first of the `batches` that takes them."""
         await self._keep_chosen_trees()
         await self._for_each(self._clear, sorted(self.holders))
-        if missing is not None:
-            for name, child in await missing.make(self._missing_files()):
+        for batch in batches:
+            for name, child in await batch.make(self._missing_files()):
                 self.holders[name][child] = self.holders[name][min(self.decisions[name].by)]
                 self.changed = self.healing.progress = True
-            self.healing.heals_along(missing.begun)
-        await self._for_each(self._part, filter(self._is_lacked, self._new_names_first()))
-        await self._for_each(self._fill, filter(self._is_lacked, sorted(self.holders)))
+            self.healing.heals_along(batch.begun)
+        if self._lacked():
+            await self._for_each(self._part, filter(self._is_lacked, self._new_names_first()))
+            await self._for_each(self._fill, filter(self._is_lacked, sorted(self.holders)))
         if versions := list(filter(is_kept_version, self.holders)):
             await remember_versions(self.healing.afr, self.healing.gfid, versions)
         for (child, gfid), place in self.healing.strays.items():
@@ -260,6 +279,11 @@ class Names:
     def _is_lacked(self, name: bytes) -> bool:
         return not self.holders[name].keys() >= set(self.healing.members)
 
+    def _lacked(self) -> list[bytes]:
+        """The names that a copy lacks, sorted."""
+        everyone = set(self.healing.members)
+        return sorted([name for name, holding in self.holders.items() if not holding.keys() >= everyone])
+
     def _new_names_first(self) -> list[bytes]:
         """All names. Of a file that a person has renamed, the first one gets a new gfid. That has to be the new
         name: programs may have the file open by the old one."""
@@ -274,8 +298,9 @@ class Names:
         """The small files that only some copies lack, and that stand nowhere else there as far as is known. A name that
         comes back is left out: it is told."""
         healing, everyone = self.healing, frozenset(self.healing.members)
-        for name, holding in sorted(self.holders.items()):
-            iatt, by, without = self.decisions[name].iatt, self.decisions[name].by, everyone - holding.keys()
+        for name in self._lacked():
+            holding = self.holders[name]
+            iatt, by, without = self.decisions[name].iatt, self.decisions[name].by, everyone.difference(holding)
             small = iatt is not None and iatt.is_file and iatt.nlink == 1 and iatt.size <= BYTES_MAX
             if iatt is None or not small or not without or by != holding.keys() or name in self.damaged:
                 continue
@@ -283,16 +308,19 @@ class Names:
                 yield MissingFile(iatt.gfid, self.places.at(name), without)
 
     def _comes_back(self, name: bytes, child: int) -> bool:
-        """True if the child gets a name that may have been removed on purpose. There are three cases:
+        """True if the child gets a name that may have been removed on purpose. There are four cases:
 
         1. Only an old disk has the name.
         2. Only copies have it that missed changes here, and no record says which: it may have been their removal.
-        3. The child has other users, and nothing says that the name is new to it."""
+        3. The child has other users, and nothing says that the name is new to it.
+        4. Only servers have it that have missed a change of this very name."""
         afr, judge, by = self.healing.afr, self.judge, self.decisions[name].by
         if by <= afr.copies.unfilled:
             return True
         if judge.outdated(name, child) or all((name, each) in judge.by_hand for each in by):
             return False
+        if afr.servers and all(judge.outdated(name, each) for each in by):
+            return True
         return by.isdisjoint(judge.sources | judge.named) or child in afr.choice.shared - afr.copies.unfilled
 
     async def _tell_apart(self, name: bytes, holding: dict[int, Iatt]) -> None:
@@ -427,13 +455,39 @@ class Names:
         decision = self.decisions[name]
         if decision.iatt is None or child in self.holders[name] or child in self.damaged.get(name, ()):
             return
-        has_missed_move = self.judge.may_link(name, child)
-        if has_missed_move and (child not in self.judge.named or self.judge.outcome_unknown):
+        judge = self.judge
+        has_missed_move = judge.outdated(name, child) if (name, child) in judge.by_hand else judge.may_link(name, child)
+        if has_missed_move and (child not in judge.named - judge.interrupted or judge.outcome_unknown):
             return
         if await self.places.renamed_by_hand(child, decision.iatt) and (
             not has_missed_move or await has_name_from_a_person(self.healing, child, decision.iatt.gfid)
         ):
+            await self._require_latest_bytes(name, child, decision.iatt.gfid)
+            await self._stop_writers(name, child, decision.iatt.gfid)
             self.decisions[name] = await self._made_own_file(name, decision.iatt, decision.by)
+
+    async def _stop_writers(self, name: bytes, child: int, gfid: Gfid) -> None:
+        """An open file follows a person's move. That must not happen in silence if the file has left the brick, or if
+        the person has put a copy in its place: its writers mean the file at this name."""
+        healing, afr = self.healing, self.healing.afr
+        if not afr.files.is_written(gfid):
+            return
+        had_a_copy = any(at == name and child in holders for (at, _), holders in self._cleared.items())
+        if had_a_copy or await healing.run.whereabouts.find_soon(healing.child(child), healing.call, gfid) is None:
+            afr.files.stop_writers(gfid)
+            await afr.transactions.close(gfid)
+
+    async def _require_latest_bytes(self, name: bytes, child: int, gfid: Gfid) -> None:
+        """AfterOthers: a person has moved the only copy with the last writes out of its brick. The others get these
+        first, or the name would keep an old version. Until then no caller writes the file."""
+        healing, holders = self.healing, self.decisions[name].by
+        own = copies_of(healing.afr.copies.keys, await look(healing.afr, healing.call, Loc(gfid))).get(child)
+        is_newer = own is not None and all(own.record.pending[holder][Kind.DATA] for holder in holders)
+        if is_newer and await healing.run.whereabouts.find_soon(healing.child(child), healing.call, gfid) is None:
+            self.decisions[name] = Decision(None, holders)  # so that the name is not filled in this pass
+            healing.afr.copies.parted.add(gfid)
+            self.found(gfid)
+            raise AfterOthers(f"its latest version was moved out of {healing.name(child)}, and must be healed first")
 
     async def _keep_renamed_tree(self, name: bytes, child: int, gfid: Gfid, holders: frozenset[int]) -> None:
         """The child is about to get a directory. If the volume has removed it, and it got this name on a copy that was

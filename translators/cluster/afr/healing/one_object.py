@@ -80,7 +80,7 @@ async def _heal(healing: Healing, found: Callable[[Gfid], None]) -> Result:
         await _compare_after_heal(healing, found)
     for kind in Kind:
         if kind not in kinds and not (kind is Kind.DATA and Kind.ENTRY in kinds):  # missed names count as data, too
-            await _take_back_marks(healing, kind)
+            await take_back_marks(healing, kind)
     healing.turn_to(None)
     away = [child for child in healing.away if child not in healing.damaged]
     if any(any(copy.record.pending[child]) for copy in healing.copies.values() for child in away):
@@ -115,9 +115,9 @@ async def _let_bricks_remember(healing: Healing) -> None:
             await contents_seem_alike(healing)
 
 
-async def _take_back_marks(healing: Healing, kind: Kind) -> None:
-    """Take back all marks of a kind of change that such an object cannot have. They stay, for example, if a client
-    tried to make a name in a file, and died, or lost a child, before it was told the error."""
+async def take_back_marks(healing: Healing, kind: Kind) -> None:
+    """Take back all marks of a kind of change that needs no heal. Such marks stay, for example, if a client tried to
+    make a name in a file, and died, or lost a child, before it was told the error."""
     keys = healing.afr.copies.keys
     if not any(counters[kind] for copy in healing.copies.values() for counters in copy.record.marks(keys).values()):
         return

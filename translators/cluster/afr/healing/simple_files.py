@@ -60,7 +60,7 @@ def need_of(healing: Healing) -> Need | None:
     iatt, data = copies[source].iatt, None
     if Kind.DATA in kinds:
         data = healing.xattrs[source].get(CONTENT_KEY, b"")
-        if len(data) != iatt.size or _may_have_holes(iatt, data):
+        if len(data) != iatt.size or may_have_holes(iatt, data):
             return None
     attributes = NewAttributes(atime_ns=iatt.atime_ns, mtime_ns=iatt.mtime_ns)
     xattrs = dict[int, Mapping[str, bytes]]()
@@ -92,7 +92,7 @@ def need_of_missing(healing: Healing, sinks: frozenset[int]) -> Need | None:
     xattrs, _ = xattrs_to_share(healing.afr.copies.keys, healing.xattrs[source], {})
     only_users = all(name.startswith("user.") for name in xattrs)
     plain = iatt.is_file and iatt.nlink == 1 and not iatt.mode & PROGRAM_BITS and only_users
-    if not plain or len(data) != iatt.size or _may_have_holes(iatt, data):
+    if not plain or len(data) != iatt.size or may_have_holes(iatt, data):
         return None
     attributes = NewAttributes(None, iatt.uid, iatt.gid, None, iatt.atime_ns, iatt.mtime_ns)
     return Need(frozenset(copies), sinks, data, sinks, attributes, dict.fromkeys(sinks, xattrs), {})
@@ -131,5 +131,5 @@ def _holds(healing: Healing, child: int, data: Buffer) -> bool:
     return healing.copies[child].iatt.size == len(data) and bytes(there) == bytes(data)
 
 
-def _may_have_holes(iatt: Iatt, data: Buffer) -> bool:
+def may_have_holes(iatt: Iatt, data: Buffer) -> bool:
     return iatt.blocks * 512 < iatt.size and any(not any(data[at : at + PAGE]) for at in range(0, len(data), PAGE))

@@ -44,7 +44,7 @@ from ..locks.held import given
 from ..on_record import NO_RECORD, is_as_left
 from ..replica_set import ReplicaSet
 from .contents import wrote_all
-from .healing import Healing, Run
+from .healing import HealedFile, Healing, Run
 from .renamed_files import name_it_lacks
 from .simple_files import BYTES_MAX, Need, need_of
 
@@ -92,7 +92,17 @@ def can_heal_many(afr: ReplicaSet, run: Run) -> bool:
     return not doubtful and len(afr.copies.up) == len(afr.children) and plain
 
 
-async def heal_many(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tuple[list[Healing], list[Gfid]]:
+def say_it_is_ours(
+    afr: ReplicaSet, call: Call, gfid: Gfid, sources: Iterable[int], sinks: Iterable[int], to: Answers[Any]
+) -> None:
+    """Have the `sources` put on record that the volume itself writes the `sinks`."""
+    told = [afr.copies.keys.pending[child] for child in sorted(sinks)]
+    saying = call.with_xdata({MISSED_KEY: pack(Missed(b"", copy_tag(key), ours(gfid)) for key in told)})
+    nodes = [afr.children[child] for child in sorted(sources)]
+    to.wind(nodes, Translator.xattrop, saying, Loc(gfid), ADD, dict.fromkeys(told, ZEROS))
+
+
+async def heal_many(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tuple[list[HealedFile], list[Gfid]]:
     """Take files from `waiting`, as many as a batch holds. Returns those that are healed now, and those that have to be
     healed by themselves."""
     batch, taken = Batch(afr, run), list[Gfid]()
@@ -110,7 +120,7 @@ async def heal_many(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tup
         healed = await batch.absolve()
     finally:
         await batch.unlock(batch.files)
-    done = {healing.gfid for healing in healed}
+    done = {file.gfid for file in healed}
     return healed, [gfid for gfid in taken if gfid not in done]
 
 
@@ -268,12 +278,10 @@ class Batch:
 
     def _say_it_is_ours(self, file: SmallFile, to: Answers[Any]) -> None:
         """This is also said of a copy that has the bytes already: its times are about to change."""
-        gfid, keys = file.healing.gfid, self.afr.copies.keys.pending
-        told = [keys[child] for child in sorted(file.need.sinks - self.run.made.get(gfid, set()))]
-        if told and file.need.data is not None:
-            saying = self.call.with_xdata({MISSED_KEY: pack(Missed(b"", copy_tag(key), ours(gfid)) for key in told)})
-            values = dict.fromkeys(told, ZEROS)
-            to.wind(self._nodes(file.need.sources), Translator.xattrop, saying, file.healing.loc, ADD, values)
+        gfid = file.healing.gfid
+        sinks = file.need.sinks - self.run.made.get(gfid, set())
+        if sinks and file.need.data is not None:
+            say_it_is_ours(self.afr, self.call, gfid, file.need.sources, sinks, to)
 
     def _say_incomplete(self, file: SmallFile, to: Answers[Any]) -> None:
         silent = [child for child in file.need.to_write if not any(file.healing.copies[child].record.incomplete)]
@@ -305,7 +313,7 @@ class Batch:
 
     # --- absolving ---------------------------------------------------------------------------------------------------
 
-    async def absolve(self) -> list[Healing]:
+    async def absolve(self) -> list[HealedFile]:
         """Steps 8 and 9. Returns the files that are healed."""
         files = await self._synced(self.files, lambda file: file.need.sinks)
         if self.afr.copies.generation != self._began:
@@ -314,7 +322,8 @@ class Batch:
         await self._each(list(filter(self._has_missed_more_since_made, files)), self._say_it_is_ours)
         for file in files:
             self.afr.copies.ask_again(file.healing.gfid)
-        return [file.healing for file in await self._synced(files, _that_blamed)]
+        healed = [file.healing for file in await self._synced(files, _that_blamed)]
+        return [HealedFile(each.gfid, *each.roles()) for each in healed]
 
     def _has_missed_more_since_made(self, file: SmallFile) -> bool:
         """After the marks were taken back. The record then still tells what a copy held before it was made anew, and

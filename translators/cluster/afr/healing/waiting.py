@@ -15,6 +15,7 @@ from volgraph.graph.missed import LACKED
 
 from ..changelog import Kind
 from ..on_record import first_missed
+from ..reads.abandoned import is_abandoned
 from ..reads.inspecting import copies_of, look
 from ..replica_set import ReplicaSet
 from ..verdict import Copy, conflict, contents_of, direction, stand_ins
@@ -23,6 +24,8 @@ from .healing import lacking
 from .missing_by_damage import damaged_names
 
 ASKED_AT_ONCE = 128
+LOCKED_MAX = 32
+"""So many directories on servers are locked for a moment, to see whether their marks are those of a dead client."""
 BLOCK_BYTES = 512
 """What stat(2) counts as a block."""
 LOOKED_AT_MAX = 2000
@@ -103,6 +106,7 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
     looked_at = sorted(candidates)[:LOOKED_AT_MAX]
     marked, conflicts, unfinished, missed, lacks = 0, 0, list[Gfid](), Counter[str](), Counter[str]()
     directories, unmarked = list[Gfid](), {gfid: unmarked[gfid] for gfid in unmarked if gfid in candidates}
+    changed_directories = list[Gfid]()
     async for gfid, copies in marked_copies(afr, looked_at):
         unmarked.pop(gfid, None)
         blamed = lacking(copies)
@@ -118,12 +122,15 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
             lacks.update({afr.copies.name_of(child): _lacking(copies, child, blamed) for child in blamed})
         else:
             unfinished.append(gfid)
+            changed_directories += [gfid] * next(iter(copies.values())).iatt.is_dir
     left = 0
     if is_local(afr):  # else another client may be changing it
         # Looked at again: a change that was under way at the first look, and ended since, has left no mark.
         async for gfid, copies in marked_copies(afr, unfinished):
             left += not lacking(copies) and not afr.transactions.is_open(gfid)
         marked += left - len(unfinished)
+    else:
+        left = sum([await is_abandoned(afr, gfid) for gfid in changed_directories[:LOCKED_MAX]])
     scale = len(candidates) / max(1, len(looked_at))
 
     def all_of(number: int) -> int:

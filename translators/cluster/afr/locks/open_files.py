@@ -365,5 +365,15 @@ class OpenFiles:
                 slot.were_away = everyone  # no later decision makes good what it has seen
             slot.of_other_version = slot.were_away == everyone
 
+    def is_written(self, gfid: Gfid) -> bool:
+        """Has a caller the file open for writing?"""
+        return any(slot.flags & os.O_ACCMODE != os.O_RDONLY for slot in self._slots_of(gfid))
+
+    def stop_writers(self, gfid: Gfid) -> None:
+        """A copy of the file is about to take its name. What callers wrote from now on would be missing there."""
+        for slot in self._slots_of(gfid):
+            if slot.flags & os.O_ACCMODE != os.O_RDONLY:
+                slot.of_other_version, slot.were_away = True, frozenset(range(len(self._afr.children)))
+
     def _slots_of(self, gfid: Gfid) -> list[OpenFd]:
         return [fd.slots[self._afr] for fd, of in self._pinned.items() if of == gfid and self._afr in fd.slots]

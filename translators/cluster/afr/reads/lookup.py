@@ -18,8 +18,10 @@ from ..copies import Inspection
 from ..own_keys import without_own
 from ..replica_set import ReplicaSet
 from ..verdict import combined_error, conflict, later_than_accusers, readable
+from .abandoned import is_abandoned, may_differ_on_absent_server
 from .damaged_copies import refuse_older
 from .inspecting import copies_of, inspect, inspection_of, look, refuse_without_bytes, require_quorum
+from .left_folders import has_left_with_its_folder
 from .listing import GLUSTERFS_OWN
 from .reading import good_copies
 from .strict import certain_attributes, may_be_undone
@@ -44,15 +46,18 @@ async def lookup(
 ) -> LookedUp:
     """Find an object. If the copies differ, these steps follow one another:
 
+    - If a person has moved the directory out of one disk, a heal makes it there again.
     - An object without a gfid was put there by a person. It gets one.
     - If good copies disagree about the name, another client may be changing it at this moment. They are asked again,
       under the lock of the name if need be.
+    - If a client has died in a change of the name, a heal settles that change. That comes first if a server is away:
+      it may have the other half.
     - If they still disagree, some votes may not count (see `votes`).
     - A heal settles the name if a person has moved the object on one copy, if too few copies have it, or if the copies
       have different objects there. If only a person can decide, it puts the conflict on record.
     - If a person may have changed one copy of a file, a heal finds out which, and puts it on record.
 
-    `settled`: the last two steps are left out, because they were done already. For calls of the system itself (pid
+    `settled`: the heals are left out, because they were done already. For calls of the system itself (pid
     below zero) they are never done.
 
     `may_wait`: False if the caller holds the lock of the name, or asks for it at the same time. Then no step can wait
@@ -66,6 +71,8 @@ async def lookup(
     voters = await good_copies(afr, call, loc.parent) if loc.name else frozenset(afr.copies.up)
     if not afr.copies.quorum.met(afr.copies.up):
         raise fail(errno.ENOTCONN, f"{afr.name}: too few children are up")
+    if not settled and may_differ_on_absent_server(afr, loc.parent) and await is_abandoned(afr, loc.parent):
+        await afr.healer.settle_half_made((loc.parent,), waits=False)
     generation, moment = afr.copies.generation, afr.copies.moment
     asked = call.xdata
     if asked and "gfid-req" in asked:
@@ -76,8 +83,15 @@ async def lookup(
         return answer
     if (absence := usual_absence(outcomes, voters)) is not None:
         raise absence
+    if loc.named and not settled and not way and await has_left_with_its_folder(afr, call, loc, outcomes):
+        await afr.healer.settle_way(loc.parent)
+        generation, moment = afr.copies.generation, afr.copies.moment
+        outcomes = await look(afr, call, loc, asked)
     told = await _ask_again(afr, call, loc, asked, Told(generation, moment, outcomes), voters, may_wait, bool(way))
     outcomes = told.outcomes
+    if told.differ_for_sure and not settled and (await inspect(afr, call, loc.parent)).may_change:
+        await afr.healer.settle_half_made((loc.parent,))
+        return await lookup(afr, call, loc, settled=True, way=way)
     votes, moved, settled = await _count_votes(afr, call, loc, outcomes, voters, settled)
     copies = copies_of(afr.copies.keys, outcomes)
     found = {child: copies[child] for child in votes if child in copies}
@@ -140,6 +154,8 @@ class Told:
     generation: int
     moment: int
     outcomes: dict[int, Outcome[LookedUp]]
+    differ_for_sure: bool = False
+    """Good copies disagree about the name, though it was locked."""
 
 
 async def _ask_again(
@@ -167,11 +183,13 @@ async def _ask_again(
         await give_gfid(afr, call, loc, asked, voters, have_parent)
         generation, moment = afr.copies.generation, afr.copies.moment
         outcomes = await look(afr, call, loc, asked)
+    differ = False
     if loc.named and disagree({child: outcomes[child] for child in voters if child in outcomes}):
         generation, moment = afr.copies.generation, afr.copies.moment
-        outcomes = await look_surely(afr, call, loc, asked, voters)
+        outcomes, locked = await look_surely(afr, call, loc, asked, voters)
+        differ = locked and disagree({child: outcomes[child] for child in voters if child in outcomes})
     require_quorum(afr, outcomes)
-    return Told(generation, moment, outcomes)
+    return Told(generation, moment, outcomes, differ)
 
 
 async def _count_votes(

@@ -25,13 +25,16 @@ async def owe_names(afr: ReplicaSet, gfid: Gfid, found: Mapping[int, bytes]) -> 
     children one name that others lack.
 
     The directory is locked first, and the names are looked up again: while a name is being made, some copies have it
-    and others do not yet.
+    and others do not yet. If a client has died in that, its marks bring the heal. Blame would spoil the vote: in each
+    directory of a move another copy would be right.
     """
     call, held_by = afr.copies.own_call(), sorted(afr.copies.up)
     with suppress(OSError), afr.transactions.released((gfid,)):
         async with held(afr, held_by, call, EntryLock(Loc(gfid), None), afr.name, wait=True):
             copies = copies_of(afr.copies.keys, await look(afr, call, Loc(gfid)))
             for holder, name in found.items():
+                if holder in copies and copies[holder].record.dirty[Kind.ENTRY]:
+                    continue
                 outcomes = await look(afr, call, Loc(parent=gfid, name=name))
                 lacking = [child for child, outcome in outcomes.items() if outcome.errno in LACKING]
                 told = copies[holder].record.pending if holder in copies else ()

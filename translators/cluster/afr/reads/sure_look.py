@@ -32,10 +32,10 @@ def disagree(votes: dict[int, Outcome[LookedUp]]) -> bool:
 
 async def look_surely(
     afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None, voters: Collection[int]
-) -> dict[int, Outcome[LookedUp]]:
+) -> tuple[dict[int, Outcome[LookedUp]], bool]:
     """As `look`, for a name about which the `voters` disagreed. They are asked until they agree, or until they were
     asked under the lock. If neither happens, a change is under way all the time, and the marks of the directory say
-    so."""
+    so. Returns also whether they were asked under the lock."""
     directory = await look(afr, call.with_xdata(None), Loc(loc.parent))
     holders = sorted(child for child, outcome in directory.items() if outcome.ok)  # the others cannot lock a name there
     own, lock = Call(lk_owner=afr.copies.new_lock_owner()), EntryLock(Loc(loc.parent), loc.name, LockType.READ)
@@ -46,8 +46,8 @@ async def look_surely(
                 break
             try:
                 async with held(afr, holders, own, lock, afr.name, wait=False):
-                    return await look(afr, call, loc, asked)
+                    return await look(afr, call, loc, asked), True
             except OSError as error:
                 if error.errno != errno.EAGAIN:
                     break  # a child has gone, or the directory: the answers show that
-    return outcomes
+    return outcomes, False

@@ -12,9 +12,10 @@ from ..changelog import Kind, Record
 from ..copies import QUICK_BYTES_MAX, Inspection
 from ..on_record import is_what_it_missed, missed_at, missed_by_copies, missed_nothing_at
 from ..replica_set import ReplicaSet
-from ..verdict import Copy, conflict, standing
+from ..verdict import Copy, conflict, standing, taking_part
 from .competing import competing, lives_on
 from .inspecting import look_for_moves, none_is_good, placing_copies
+from .interrupted import interrupted, seems_replaced
 from .listing import list_directory
 from .missing_names import LACKING, owe_names
 from .sure_look import disagree, look_surely
@@ -38,12 +39,15 @@ async def votes_that_count(
     This is put on record for the next heal.
     """
     voters = parent.readable or none_is_good(afr, loc.parent)
+    for child in sorted(interrupted(afr, parent.copies, voters) & outcomes.keys()):
+        if await _is_left_over(afr, loc, child, outcomes, voters):
+            outcomes = {other: each for other, each in outcomes.items() if other != child}
     votes = {child: outcomes[child] for child in voters if child in outcomes}
     if parent.split:
         votes = await _without_outdated(afr, loc, votes) or votes
     found = {child: outcome.value.iatt for child, outcome in votes.items() if outcome.value is not None}
     if parent.changing and found and disagree(votes) and not (parent.split and await _on_record_apart(afr, loc, found)):
-        return await _votes_after_unknown_outcome(afr, call, loc, votes, found, parent.split)
+        return await _votes_after_unknown_outcome(afr, call, loc, votes, found, parent)
     if not found or parent.split:
         votes = await _votes_on_record(afr, loc, outcomes) or votes
     elif not parent.changing:
@@ -58,6 +62,24 @@ async def votes_that_count(
     if call.pid >= 0:
         record_lacking(afr, parent, loc, outcomes, [child for child, outcome in votes.items() if outcome.ok])
     return votes
+
+
+async def _is_left_over(
+    afr: ReplicaSet, loc: Loc, child: int, outcomes: dict[int, Outcome[LookedUp]], good: Collection[int]
+) -> bool:
+    """Will a heal take from this name what an `interrupted` copy has there, if no good copy has it there, too?"""
+    if not outcomes[child].ok:
+        return False
+    iatt, call = outcomes[child].reply.iatt, afr.copies.own_call()
+    if await lives_on(afr, iatt.gfid, good):
+        return True
+    missed = await missed_by_copies(afr, call, loc.parent)
+    if seems_replaced(iatt, missed.get(loc.name, {}).get(child)):
+        return True
+    for stood in [each for parts in missed.values() if child in parts for each in parts[child].each]:
+        if stood.gfid == iatt.gfid and await is_what_it_missed(afr, child, iatt, stood):
+            return True
+    return False
 
 
 async def was_moved_by_hand(
@@ -75,6 +97,7 @@ async def was_moved_by_hand(
     """
     iatts = {outcome.value.iatt.gfid: outcome.value.iatt for outcome in votes.values() if outcome.value is not None}
     absent = {child for child, outcome in outcomes.items() if outcome.errno == errno.ENOENT}
+    absent -= interrupted(afr, parent.copies, parent.readable)
     if len(iatts) != 1 or not absent:
         return False
     [(gfid, iatt)] = iatts.items()
@@ -97,7 +120,8 @@ async def was_moved_by_hand(
     if not is_beside and (in_same_directory or not await lives_on(afr, gfid, absent)):
         return False
     if iatt.size > QUICK_BYTES_MAX and iatt.is_file and iatt.nlink == 1:
-        if disagree(await look_surely(afr, afr.copies.own_call(), loc, None, outcomes)):  # else a client has moved it
+        outcomes, _ = await look_surely(afr, afr.copies.own_call(), loc, None, outcomes)
+        if disagree(outcomes):  # else a client has moved it
             afr.copies.parted.add(gfid)
         return False
     return True
@@ -154,17 +178,17 @@ async def _votes_after_unknown_outcome(
     loc: Loc,
     votes: dict[int, Outcome[LookedUp]],
     found: Mapping[int, Iatt],
-    split: bool,
+    parent: Inspection,
 ) -> dict[int, Outcome[LookedUp]]:
     """The votes for the object that stands at the name, judged by what is on record of the moves of each object. ENOENT
-    if that is none. `split`: the copies of the directory blame each other. Then the name may be in conflict."""
+    if that is none. If the copies of the directory blame each other, the name may be in conflict."""
     copies = {
         gfid: placing_copies(afr.copies.keys, await look_for_moves(afr, call, gfid))
         for gfid in {iatt.gfid for iatt in found.values()}
     }
-    if split and _made_apart(found, copies):
+    if parent.split and _made_apart(found, copies):
         return {child: votes[child] for child in found}
-    gfid, by = standing(found, copies, votes.keys(), afr.copies.quorum.majority)
+    gfid, by = standing(found, copies, votes.keys(), afr.copies.quorum.majority, taking_part(parent.copies))
     if gfid is None:
         raise fail(errno.ENOENT, loc.name)
     return {child: votes[child] for child in by}
