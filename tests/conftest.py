@@ -103,6 +103,12 @@ def always_on_both(item: Any) -> bool:
     return uses_tasks or "lock" in item.path.name or "interop" in item.keywords
 
 
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """In CI a failure is told at once: a run that is ended at its time limit prints no summary."""
+    if report.failed and os.environ.get("CI") and "PYTEST_XDIST_WORKER" not in os.environ:
+        print(f"\nFAILED {report.nodeid}", *report.longreprtext.splitlines()[-15:], sep="\n", flush=True)
+
+
 def pytest_terminal_summary(terminalreporter: Any) -> None:
     """What tests told of themselves by `record_property(subject, text)`, by subject, each in a line."""
     reports = [report for key in ("passed", "failed") for report in terminalreporter.stats.get(key, [])]

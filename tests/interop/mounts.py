@@ -57,9 +57,15 @@ class Mounted:
 
     folder: Path
     process: subprocess.Popen[str]
+    steps: int = 0
+    """A test that runs many others counts them here. Each has `PATIENCE` seconds of its own."""
+    aborted_in: str = ""
+    """The test that took too long."""
 
     @property
     def path(self) -> Path:
+        """Without the mount this is a plain directory, in which later tests would pass."""
+        assert not self.aborted_in, f"the mount was aborted in {self.aborted_in}"
         return self.folder / "mnt"
 
     @property
@@ -118,13 +124,13 @@ def mounted(folder: Path, *options: str, spec: str = MIRROR) -> Iterator[Mounted
     command = [*VOLGRAPH, "mount", *options, str(folder / "mirror.vol"), str(folder / "mnt")]
     with open(folder / "log", "w") as log:
         process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True)
-    over = threading.Event()
-    watchdog = threading.Thread(target=abort_when_late, args=[folder / "mnt", over])
+    mount, over = Mounted(folder, process), threading.Event()
+    watchdog = threading.Thread(target=abort_when_late, args=[mount, over])
     try:
         assert process.stdout is not None
         assert "is mounted" in process.stdout.readline(), (folder / "log").read_text()
         watchdog.start()
-        yield Mounted(folder, process)
+        yield mount
     finally:
         over.set()
         if process.poll() is None:
@@ -173,15 +179,16 @@ def coming_and_going(mount: Mounted, seconds: float = 1.0) -> Iterator[None]:
         trouble.join()
 
 
-def abort_when_late(directory: Path, over: threading.Event) -> None:
+def abort_when_late(mount: Mounted, over: threading.Event) -> None:
     """Several tests may share a mount: each has `PATIENCE` seconds of its own."""
     test, begun = None, time.monotonic()
     while not over.wait(0.5):
         running = os.environ.get("PYTEST_CURRENT_TEST")
-        if running != test:
-            test, begun = running, time.monotonic()
+        if (running, mount.steps) != test:
+            test, begun = (running, mount.steps), time.monotonic()
         elif running and time.monotonic() > begun + PATIENCE:  # a benchmark may take longer
-            abort(directory)
+            mount.aborted_in = running
+            abort(mount.folder / "mnt")
             return
 
 

@@ -123,14 +123,17 @@ def test_a_program_does_not_notice_that_a_copy_comes_and_goes(mount: Mounted, pr
 @pytest.mark.parametrize("module", ["test_shutil", "test_tempfile", "test_mmap", "test_zipfile", "test_fcntl"])
 def test_pythons_own_tests_pass_in_it(mount: Mounted, module: str) -> None:
     if importlib.util.find_spec("test.test_shutil") is None:
-        pytest.skip("NOT RUN: the tests of Python (apt install libpython3-testsuite)")
+        pytest.skip(f"NOT RUN: the tests of Python (apt install libpython3.{sys.version_info.minor}-testsuite)")
     where = mount.path / module
     where.mkdir()
-    command = [sys.executable, "-m", "test", module]
+    command = [sys.executable, "-u", "-m", "test", "-v", module]
     environment = {**os.environ, "TMPDIR": str(where)}
-    with coming_and_going(mount):
-        done = subprocess.run(command, cwd=where, env=environment, capture_output=True, text=True, timeout=PATIENCE)
-    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    output, said = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "errors": "replace"}, ""
+    with coming_and_going(mount), subprocess.Popen(command, cwd=where, env=environment, **output) as tests:
+        for line in tests.stdout:  # one for each of hundreds of tests
+            mount.steps += 1
+            said += line
+    assert (tests.returncode, mount.aborted_in) == (0, ""), said[-6000:]
 
 
 def test_in_the_end_both_copies_are_equal(mount: Mounted) -> None:
