@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 from abc import ABC, abstractmethod
 from bisect import bisect_right
+from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping
 from functools import cached_property
 from itertools import islice
@@ -73,9 +74,9 @@ class MissedRecord(ABC):
     """By file, the copies of which an entry for a name says that they have it there. None: not read yet."""
 
     @cached_property
-    def _gone(self) -> dict[Gfid, None]:
-        """The objects that were removed last."""
-        return {}
+    def _gone(self) -> OrderedDict[Gfid, None]:
+        """The objects that were removed last. A plain dict finds its first key only behind all that were deleted."""
+        return OrderedDict()
 
     # --- storage ------------------------------------------------------------------------------------------------------
 
@@ -244,7 +245,7 @@ class MissedRecord(ABC):
             self._drop(gfid, b"")
         self._gone[gfid] = None
         if len(self._gone) > GONE_MAX:
-            del self._gone[next(iter(self._gone))]
+            self._gone.popitem(last=False)
 
     @property
     def may_have_old_names(self) -> bool:

@@ -182,8 +182,8 @@ def _nothing_is_swept() -> AbstractContextManager[object]:
 
 
 def _marks_are_not_listed() -> AbstractContextManager[object]:
-    def unlisted(self: Marks, gfid: Gfid, at: Where, before: Any, values: Any, flags: int = 0) -> None:
-        self.metadata.set_all(gfid, at, values, flags)
+    def unlisted(self: Marks, gfid: Gfid, at: Where, change: Any, flags: int = 0) -> None:
+        self.metadata.set_all(gfid, at, change.values, flags)
 
     return mock.patch.object(Marks, "count", unlisted)
 

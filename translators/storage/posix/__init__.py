@@ -23,6 +23,7 @@ They work on a `Brick` (brick.py): an open directory, in which objects are found
     moved_directories           finds directories again that a person has moved
     metadata, sidecar, times    what is kept of each object, on the file or in a database
     marks, disk_index           the objects that replication has to heal
+    mark_changes                what a change of attributes means for these
     missed_record               the names that changed while another copy was away
     emptied                     a brick whose files were removed by hand
     making, trash               making objects, and removing directory trees, so that a crash does no harm

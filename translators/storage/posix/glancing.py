@@ -66,7 +66,8 @@ class Glancing:
             try:
                 st = brick.disk.stat(path, dir_fd=start, follow_symlinks=False)
             except FileNotFoundError:
-                return NO_OBJECT if start == brick.root_fd or self._stands_at(brick, loc.parent, above) else None
+                is_there = start == brick.root_fd or brick.disk.fstat(start).st_nlink
+                return NO_OBJECT if is_there or self._stands_at(brick, loc.parent, above) else None
             if st.st_dev != brick.device:
                 return None
             gfid = brick.remembered(st)

@@ -14,6 +14,7 @@ from volgraph.graph.lazy_attrs import define, field
 
 from ..heal_index import AFR_PREFIX, DIRTY, INDEXES, index_of, marked
 from .disk_index import DiskIndex
+from .mark_changes import MarkChange, setting
 from .metadata import InodeMetadata
 from .places import Where
 from .spare_room import FULL, SpareRoom
@@ -53,7 +54,7 @@ class Marks:
     def set(self, gfid: Gfid, at: Where, values: Mapping[str, bytes], flags: int = 0) -> None:
         """Set attributes. EEXIST ENODATA (by the flags of setxattr(2)) ENOSPC."""
         if any(map(index_of, values)):
-            self.count(gfid, at, self.counters(gfid, at), values, flags)
+            self.count(gfid, at, setting(self.counters(gfid, at), values), flags)
         else:
             self._set_others(gfid, at, values, flags)
 
@@ -68,38 +69,33 @@ class Marks:
         """As `set`, for a new object: it has no counters yet."""
         for key in values:
             if index_of(key):
-                return self.count(gfid, at, {}, values)
+                return self.count(gfid, at, setting({}, values))
         return self._set_others(gfid, at, values)
 
-    def count(
-        self, gfid: Gfid, at: Where, before: Mapping[str, bytes], values: Mapping[str, bytes], flags: int = 0
-    ) -> None:
-        """As `set`, for an object that has the counters `before` and no others."""
+    def count(self, gfid: Gfid, at: Where, change: MarkChange, flags: int = 0) -> None:
+        """As `set`, for a caller that has worked out the change."""
         try:
-            self._count(gfid, at, before, values, flags)
+            self._count(gfid, at, change, flags)
         except OSError as error:
             if error.errno not in FULL:
                 raise
-            is_new = any(map(any, values.values()))
-            self.spare_room.lend(partial(self._count, gfid, at, before, values, flags), is_new)
+            is_new = any(map(any, change.values.values()))
+            self.spare_room.lend(partial(self._count, gfid, at, change, flags), is_new)
 
-    def _count(
-        self, gfid: Gfid, at: Where, before: Mapping[str, bytes], values: Mapping[str, bytes], flags: int
-    ) -> None:
+    def _count(self, gfid: Gfid, at: Where, change: MarkChange, flags: int) -> None:
         self.unchanged.pop(gfid, None)
-        after = {**before, **values}
-        if indexes := marked(after):
+        if indexes := change.indexes:
             self.index.add(indexes, gfid)
         try:
             if self.spare_room.short:
-                self._set_sparingly(gfid, at, before, values, flags)
+                self._set_sparingly(gfid, at, change.before, change.values, flags)
             else:
-                self.metadata.set_all(gfid, at, values, flags)
+                self.metadata.set_all(gfid, at, change.values, flags)
         except BaseException:
             self._unlist(gfid, at)  # some attributes may be set: see which counters there are
             raise
         if DIRTY in indexes and gfid in self.opens:
-            self._known[gfid] = {key: value for key, value in after.items() if index_of(key)}
+            self._known[gfid] = change.after
         else:
             self._known.pop(gfid, None)
         self.index.keep(indexes, gfid)

@@ -128,8 +128,10 @@ class RecordOnDisk(MissedRecord):
     def _drop(self, gfid: Gfid, name: bytes) -> None:
         if gfid not in (self._directories if name else self._files):
             return
-        with suppress(FileNotFoundError):
+        try:  # noqa: SIM105 (`suppress` takes a third as long as the system call)
             self.disk.unlink(_entry(gfid, name), dir_fd=self.fd)
+        except FileNotFoundError:
+            pass
         if not name:
             self._files.remove(gfid)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Mapping
-from functools import lru_cache
 from socket import gethostname
 
 from volgraph.graph import (
@@ -31,11 +30,12 @@ from ..acl import ACCESS
 from ..heal_index import INDEX_GFID_OF_KEY, XATTROP, index_of
 from ..leaf import check_trust
 from ..missed_record import is_meant
-from ..name_rules import check_counter_name, check_xattr_name, check_xattrs, is_bookkeeping, unknown_path
+from ..name_rules import check_xattr_name, check_xattrs, is_bookkeeping, unknown_path
 from ..ranges import check_xattr_flags
 from ..xattrop import join_all
 from . import access_checks
 from .life import PosixLife
+from .mark_changes import counting, setting
 from .objects import Objects
 from .owner_access import retry_with_owner_access
 from .places import Found, Where
@@ -43,6 +43,8 @@ from .xdata import XdataAnswers
 
 PATHINFO = "trusted.glusterfs.pathinfo"
 """Asked of the root: where this brick is. A healer of GlusterFS crawls only the bricks of its own host."""
+
+ONLY_BYTES = frozenset((bytes,))
 
 
 @define(eq=False)
@@ -186,18 +188,22 @@ class XattrFops:
         if call.uid:
             access_checks.check_xattrop(brick, call, at, values)
         stored = brick.marks.counters(gfid, at)
-        if _are_counters(tuple(values)):
-            answer, wanted = join_all(kind, stored, values)
+        sent = tuple(values.items())
+        if not ONLY_BYTES.issuperset(map(type, values.values())):  # other buffers cannot be the key of a cache
+            sent = tuple((key, bytes(value)) for key, value in sent)
+        if (counted := counting(kind, tuple(stored.items()), sent)) is not None:
+            answer, change = counted
         else:
             found = {key: brick.metadata.get(gfid, at, key) for key in values if index_of(key) is None}
             others = {key: value for key, value in found.items() if value is not None}
             answer, wanted = join_all(kind, stored | others, values)
             check_xattrs(wanted)
-        if gfid not in brick.unlinked:
-            brick.missed.before_counting(call, gfid, stored, wanted, brick.index.listed[XATTROP])
-        if wanted:
-            brick.marks.count(gfid, at, stored, wanted)
-        return answer
+            change = setting(stored, wanted)
+        if (change.touches_blame or call.xdata) and gfid not in brick.unlinked:
+            brick.missed.before_counting(call, gfid, stored, change.values, brick.index.listed[XATTROP])
+        if change.values:
+            brick.marks.count(gfid, at, change)
+        return answer.copy()
 
     def _object(self, fd: Fd) -> tuple[Gfid, Where]:
         """The object of an fd, and how its attributes are reached."""
@@ -206,11 +212,3 @@ class XattrFops:
             return slot.gfid, slot.fd
         found = self.objects.unopened(fd)
         return found.gfid, found.where
-
-
-@lru_cache(maxsize=256)
-def _are_counters(keys: tuple[str, ...]) -> bool:
-    """Are all these marks of replication? EPERM ERANGE EINVAL: no xattrop may change one of them."""
-    for key in keys:
-        check_counter_name(key)
-    return all(map(index_of, keys))

@@ -11,7 +11,7 @@ name.
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Protocol
 
 from volgraph.graph import Answers, Call, Fd, Gfid, Loc, Outcome, Translator
@@ -63,15 +63,12 @@ def lock_and_mark(transaction: Transacting) -> Phases[Sequence[tuple[int, Mappin
     """Lock and pre-op. Returns each child with its changelog of each marked object. Empty: a child has
     refused a step, and all is taken back, except on children that are out of reach now."""
     locks, marked = transaction.locks, transaction.marked
-    values = transaction.announcement
-
-    def wind(chain: Chain, child: int) -> None:
-        for lock in locks:
-            lock.take(chain, (), transaction.call, transaction.domain, wait=False)
-        for target in marked:
-            transaction.xattrop(chain, (), target, values)
-
-    outcomes = yield _phase("lock and pre-op", transaction, transaction.live, wind)
+    chain = Chain()
+    for lock in locks:
+        lock.take(chain, (), transaction.call, transaction.domain, wait=False)
+    for target in marked:
+        transaction.xattrop(chain, (), target, transaction.announcement)
+    outcomes = yield _phase("lock and pre-op", transaction, dict.fromkeys(transaction.live, chain))
     done = {child: _successes(outcome) for child, outcome in outcomes.items()}
     transaction.granted = [
         (lock, child) for child, steps in done.items() for lock, _ in zip(locks, steps, strict=False)
@@ -89,15 +86,18 @@ def unmark_and_unlock(transaction: Transacting, marks: Mapping[int, int]) -> Pha
     of the pre-op."""
     values = transaction.settlement()
     held = {child: [lock for lock, holder in transaction.granted if holder == child] for child in marks}
-
-    def wind(chain: Chain, child: int) -> None:
-        for target in transaction.marked[: marks[child]]:
-            transaction.xattrop(chain, (), target, values)
-        for lock in held[child]:
-            lock.give(chain, (), transaction.call, transaction.domain)
-
-    concerned = [child for child in marks if marks[child] or held[child]]
-    outcomes = yield _phase("post-op and unlock", transaction, concerned, wind)
+    chains: dict[int, Chain] = {}
+    before = None
+    for child, count in marks.items():
+        if (count, held[child]) != before:  # mostly all children get the same
+            chain, before = Chain(), (count, held[child])
+            for target in transaction.marked[:count]:
+                transaction.xattrop(chain, (), target, values)
+            for lock in held[child]:
+                lock.give(chain, (), transaction.call, transaction.domain)
+        if chain.steps:
+            chains[child] = chain
+    outcomes = yield _phase("post-op and unlock", transaction, chains)
     transaction.granted = [(lock, child) for lock, child in transaction.granted if child not in marks]
     for child, outcome in outcomes.items():
         if _error(outcome):  # the steps behind the one that has failed were not carried out
@@ -105,15 +105,13 @@ def unmark_and_unlock(transaction: Transacting, marks: Mapping[int, int]) -> Pha
             transaction.granted += [(lock, child) for lock in held[child][max(0, tried) :]]
 
 
-def _phase(name: str, transaction: Transacting, children: Collection[int], wind: Callable[[Chain, int], None]) -> Phase:
-    """A phase that sends each child one message, with the fops that `wind` winds for it."""
+def _phase(name: str, transaction: Transacting, chains: Mapping[int, Chain]) -> Phase:
+    """A phase that sends each of these children its chain."""
 
     def send() -> Answers[Any]:
         answers: Answers[Any] = Answers()
-        for child in sorted(children):
-            chain, node = Chain(), transaction.afr.children[child]
-            wind(chain, child)
-            answers.wind((node,), Chaining.chain, chain.steps)
+        for child in sorted(chains):
+            answers.wind((transaction.afr.children[child],), Chaining.chain, chains[child].steps)
         return answers
 
     return Phase(name, send)
@@ -121,7 +119,7 @@ def _phase(name: str, transaction: Transacting, children: Collection[int], wind:
 
 def _successes(outcome: Outcome[Sequence[Outcome[Any]]]) -> list[Any]:
     """The replies of the steps that a child has carried out."""
-    return [step.reply for step in outcome.value or () if step.ok]
+    return [step.value for step in outcome.value or () if step.error is None]
 
 
 def _error(outcome: Outcome[Sequence[Outcome[Any]]]) -> int:
