@@ -101,7 +101,7 @@ async def expected(folder, paths, before, steps):
     return [await do(directory, step) for step in steps], await tree(directory)
 
 
-async def die_in(vol, network, change, reached, when_lost=lambda *args: None):
+async def die_in(vol, network, change, reached, when_lost=lambda *args: None, fop=None):
     """The change is sent only to the servers that it has `reached`."""
     lost = []
 
@@ -112,7 +112,7 @@ async def die_in(vol, network, change, reached, when_lost=lambda *args: None):
 
     for client in vol.graph.find(Client):
         if client.remote_host not in reached:
-            setattr(client, change.split()[0], partial(lose, client))
+            setattr(client, fop or change.split()[0], partial(lose, client))
     async with anyio.create_task_group() as group:
         group.start_soon(do, vol, change)
         await anyio.sleep(1)
@@ -262,6 +262,26 @@ def test_the_status_tells_a_dead_client_from_one_at_work(eager):
             verdicts = [(await vol.health()).verdict]
             await anyio.sleep(10)
             await die_in(dying, network, "rename d/S e/T", "b")
+            verdicts.append((await vol.health()).verdict)
+            await vol.heal()
+            return [*verdicts, (await vol.health()).verdict]
+
+    assert testing.run(story, seed=1).value == ["healthy", "degraded", "healthy"]
+
+
+@pytest.mark.parametrize(
+    ("change", "fop"), [("write_bytes d/S", "writev"), ("utime d/S", "setattr"), ("utime d", "setattr")]
+)
+def test_the_status_tells_a_dead_writer_from_one_at_work(change, fop):
+    async def story():
+        async with two_clients("ab") as (network, _, dying, vol):
+            await fill(vol, "d/S")
+            await anyio.sleep(10)
+            async with dying.open("/d/S", "r+b") as file:
+                await file.write(b"locked for a second")
+                verdicts = [(await vol.health()).verdict]
+            await anyio.sleep(10)
+            await die_in(dying, network, change, "b", fop=fop)
             verdicts.append((await vol.health()).verdict)
             await vol.heal()
             return [*verdicts, (await vol.health()).verdict]

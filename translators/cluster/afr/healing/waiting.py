@@ -15,7 +15,7 @@ from volgraph.graph.missed import LACKED
 
 from ..changelog import Kind
 from ..on_record import first_missed
-from ..reads.abandoned import is_abandoned
+from ..reads.abandoned import has_abandoned_change
 from ..reads.inspecting import copies_of, look
 from ..replica_set import ReplicaSet
 from ..verdict import Copy, conflict, contents_of, direction, stand_ins
@@ -25,7 +25,7 @@ from .missing_by_damage import damaged_names
 
 ASKED_AT_ONCE = 128
 LOCKED_MAX = 32
-"""So many directories on servers are locked for a moment, to see whether their marks are those of a dead client."""
+"""So many objects on servers are locked for a moment, to see whether their marks are those of a dead client."""
 BLOCK_BYTES = 512
 """What stat(2) counts as a block."""
 LOOKED_AT_MAX = 2000
@@ -106,7 +106,7 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
     looked_at = sorted(candidates)[:LOOKED_AT_MAX]
     marked, conflicts, unfinished, missed, lacks = 0, 0, list[Gfid](), Counter[str](), Counter[str]()
     directories, unmarked = list[Gfid](), {gfid: unmarked[gfid] for gfid in unmarked if gfid in candidates}
-    changed_directories = list[Gfid]()
+    to_lock: dict[Gfid, Collection[Copy]] = {}
     async for gfid, copies in marked_copies(afr, looked_at):
         unmarked.pop(gfid, None)
         blamed = lacking(copies)
@@ -122,7 +122,8 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
             lacks.update({afr.copies.name_of(child): _lacking(copies, child, blamed) for child in blamed})
         else:
             unfinished.append(gfid)
-            changed_directories += [gfid] * next(iter(copies.values())).iatt.is_dir
+            if len(to_lock) < LOCKED_MAX:
+                to_lock[gfid] = copies.values()
     left = 0
     if is_local(afr):  # else another client may be changing it
         # Looked at again: a change that was under way at the first look, and ended since, has left no mark.
@@ -130,7 +131,8 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
             left += not lacking(copies) and not afr.transactions.is_open(gfid)
         marked += left - len(unfinished)
     else:
-        left = sum([await is_abandoned(afr, gfid) for gfid in changed_directories[:LOCKED_MAX]])
+        left = sum([await has_abandoned_change(afr, gfid, copies) for gfid, copies in to_lock.items()])
+        left = left and left * len(unfinished) // len(to_lock)
     scale = len(candidates) / max(1, len(looked_at))
 
     def all_of(number: int) -> int:
