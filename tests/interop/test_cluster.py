@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -394,6 +394,23 @@ def test_a_volume_that_would_look_wrong_is_refused(
 def test_status_has_no_warning_about_real_bricks(photos: Volume, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["status", photos.url]) == 0
     assert "first release" not in capsys.readouterr().out
+
+
+def test_a_mount_that_is_writing_is_taken_for_no_dead_client(photos: Volume) -> None:
+    with mounted(photos) as mount, volgraph.open_sync(photos.url) as vol:
+        writes = ["dd", f"of={mount.path}/being-written", "bs=1", "status=none"]
+        with subprocess.Popen(writes, stdin=subprocess.PIPE, bufsize=0) as writer:
+
+            def is_marked() -> bool:
+                writer.stdin.write(b"x")
+                with suppress(OSError):
+                    return any(os.getxattr(photos.bricks[0] / "being-written", "trusted.afr.dirty"))
+                return False
+
+            for _ in range(3):
+                wait_until(is_marked, "the mount has marked the file")
+                assert vol.health().verdict == "healthy"
+        assert writer.returncode == 0
 
 
 def test_errors_name_the_next_step(cluster: Cluster, photos: Volume, capsys: pytest.CaptureFixture[str]) -> None:
