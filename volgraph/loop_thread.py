@@ -80,12 +80,12 @@ class OtherLoop:
             while not ended.acquire(timeout=LOOK_SECONDS):
                 if self.loop.is_closed():
                     raise OSError(errno.ENOTCONN, CLOSED)
-        except OSError:
-            work.close()  # it has not begun, or never goes on
-            raise
-        except BaseException:  # an interrupt, perhaps before the work was begun
-            with suppress(OSError):
-                self._soon(give_up)
+        except BaseException:
+            if os.getpid() != self.process or running_loop() is self.loop or self.loop.is_closed():
+                work.close()  # it has not begun, or never goes on
+            else:  # an interrupt, perhaps before the work was begun. A signal handler may raise an OSError, too
+                with suppress(OSError):
+                    self._soon(give_up)
             raise
         if errors:
             raise errors.pop()  # not kept: it refers to this frame
@@ -104,6 +104,8 @@ class OtherLoop:
         try:
             self.loop.call_soon_threadsafe(call)
         except RuntimeError:
+            if not self.loop.is_closed():  # a signal handler has raised it
+                raise
             raise OSError(errno.ENOTCONN, CLOSED) from None
 
 

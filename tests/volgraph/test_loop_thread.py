@@ -1,0 +1,37 @@
+"""A signal handler interrupts the thread that waits for a call."""
+
+import asyncio
+import signal
+import threading
+
+import pytest
+
+from volgraph.loop_thread import LoopThread
+
+
+@pytest.mark.parametrize("kind", [TimeoutError, InterruptedError, RuntimeError, LookupError])
+def test_the_call_is_cancelled_on_its_loop_whatever_the_handler_raises(kind):
+    """Else an interrupted write would go on beside the next one."""
+    ends, ended, waiting = [], threading.Event(), threading.get_ident()
+
+    def handler(*_):
+        raise kind
+
+    async def work():
+        try:
+            asyncio.get_running_loop().call_soon(signal.pthread_kill, waiting, signal.SIGUSR1)
+            await asyncio.sleep(60)
+        except BaseException as error:
+            ends.append((type(error), threading.current_thread().name))
+            ended.set()
+            raise
+
+    loop, usual = LoopThread(), signal.signal(signal.SIGUSR1, handler)
+    try:
+        with pytest.raises(kind):
+            loop.wait(work())
+        assert ended.wait(30)
+        assert ends == [(asyncio.CancelledError, "volgraph")]
+    finally:
+        signal.signal(signal.SIGUSR1, usual)
+        loop.stop()
