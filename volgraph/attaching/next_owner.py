@@ -63,6 +63,9 @@ class Successor:
             os.close(lock)
         return False
 
+    def finds_a_disk(self) -> bool:
+        return any(os.path.isdir(os.path.join(directory, FOLDER)) for directory in self.directories)
+
     def take_place(self) -> bool:
         """Make this process the next owner, until it ends. False: there is another one."""
         lock = self._open_lock()[1]

@@ -47,6 +47,8 @@ OWNER_SECONDS_MAX = 300.0
 STARTS_MAX = 5
 """So often a client starts a next owner that ends before it has the disks, such as one that cannot read the spec."""
 LOOK_SECONDS = 0.3
+DISK_SECONDS = 1.0
+"""How often a client without an owner looks whether a disk is back."""
 REASON_SECONDS = 2.0
 """How long a call that has failed waits for the owner to say why."""
 
@@ -97,6 +99,8 @@ class Outliving(Translator):
         else:
             if isinstance(event, ChildDown):
                 self._back.resolve(None)
+                if self.client.has_owner:
+                    self.tasks.start_daemon(self._wait_for_disks())
             super().notify(event)
         if isinstance(event, ParentDown) and not self._back.settled:  # no owner is looked for any more
             self.rise(ChildDown(self, "the volume was closed while it waited for the next program to take the disks"))
@@ -126,6 +130,18 @@ class Outliving(Translator):
         reason = f"the program that had the disks has ended, and no other one lets this one in ({why})"
         self.rise(ChildDown(self, f"{reason}: open the volume again"))
         back.resolve(None)
+        if self._successor is not None and not self._successor.finds_a_disk():
+            await self._wait_for_disks()
+
+    async def _wait_for_disks(self) -> None:
+        """The volume is down. If its owner ends meanwhile, the next one is started as soon as a disk is there."""
+        starts = 0
+        while self._successor is not None and starts < STARTS_MAX:
+            await self.seams.clock.sleep(DISK_SECONDS)
+            if self.state is State.UP:
+                return
+            if not self.client.has_owner and self._successor.finds_a_disk() and not self._successor.start():
+                starts += 1
 
     # --- calls -------------------------------------------------------------------------------------------------------
 

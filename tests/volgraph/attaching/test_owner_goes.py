@@ -11,16 +11,19 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.interop.glusterd import lives
+from tests.interop.real_gluster import wait_until
 from tests.volgraph.attaching.scene import Program, command, mirror, program
 from tests.volgraph.attaching.test_two_programs import STRANGER
 from volgraph.attaching import next_owner, outliving
+from volgraph.graph import State
 
 
 @pytest.fixture(autouse=True)
 def _no_keeper(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Here the next owner is a program of the test, but for one test."""
+    """Here the next owner is a program of the test, but for the tests of `volgraph keep`."""
     monkeypatch.setattr(next_owner, "IDLE_SECONDS", 1)
-    if request.function is not test_volgraph_keep_takes_over_until_nobody_uses_the_volume:
+    if not request.function.__name__.startswith("test_volgraph_keep"):
         monkeypatch.setattr(next_owner.Successor, "start", lambda self: None)
 
 
@@ -109,6 +112,27 @@ def test_a_call_that_the_ending_owner_refuses_waits_for_the_next_one(spec: str) 
     with following(spec) as second, program(spec, ENDING), volgraph.open_sync(spec) as vol:
         second.soon()
         assert vol.statvfs("/").f_blocks > 0
+
+
+@pytest.mark.parametrize("noticed", [True, False])
+def test_volgraph_keep_takes_disks_that_come_back_after_the_owner_has_ended(spec, tmp_path, monkeypatch, noticed):
+    monkeypatch.setattr(outliving, "OWNER_SECONDS", 0.5)
+    checked = f"storage/posix\n  option health-check-interval {0.2 if noticed else 600}"
+    Path(spec).write_text(Path(spec).read_text().replace("storage/posix", checked))
+    with program(spec) as first, volgraph.open_sync(spec) as vol:
+        for name in "ab":
+            (tmp_path / name).rename(tmp_path / f"{name}.away")
+        if not noticed:
+            first.kill()
+        wait_until(lambda: vol.graph.top.state is State.DOWN, "the volume is down", 60)
+        if noticed:
+            first.end()
+        for name in "ab":
+            (tmp_path / f"{name}.away").rename(tmp_path / name)
+        wait_until(lambda: vol.graph.top.state is State.UP, "the volume is back", 30)
+        assert vol.listdir("/") == ["hello"]
+        keeper = vol.graph.top.client.pid
+    wait_until(lambda: not lives(keeper), "the keeper has ended", 30)
 
 
 def test_volgraph_keep_takes_over_until_nobody_uses_the_volume(spec: str, tmp_path: Path) -> None:
