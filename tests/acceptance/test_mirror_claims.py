@@ -237,6 +237,26 @@ async def test_a_program_that_starts_beside_an_older_copy_is_told_by_one_that_kn
         assert other.graph.node("c1").state is State.DOWN
 
 
+async def test_a_program_that_meets_the_older_copy_first_is_told_too(serve: Serve) -> None:
+    one, two = serve("one"), serve("two")
+    async with volgraph.open(Afr("mirror", [client("c1", one), client("c2", two)])) as reader:
+        await reader.write_bytes("/f", b"old")
+        await reader.graph.top.rest()
+        two.stop()
+        await told(reader, "c2", State.DOWN)
+        late = client("c2", two)
+        late.reconnect_interval = 600
+        async with volgraph.open(Afr("mirror", [client("c1", one), late])) as writer:
+            await writer.write_bytes("/f", b"new")
+            one.stop()
+            await told(reader, "c1", State.DOWN)
+            two.start()
+            await told(reader, "c2", State.UP)
+            await reader.graph.top.known.quiet()
+            with pytest.raises(OSError, match="c2 misses changes that c1 has"):
+                await reader.read_bytes("/f")
+
+
 async def test_a_server_that_falls_silent_in_the_middle_of_a_write(serve: Serve, tmp_path: Path) -> None:
     """The write under way is the one that waits; it ends well, and nothing of it is lost."""
     one, two = serve("one"), serve("two")

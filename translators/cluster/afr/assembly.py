@@ -78,7 +78,7 @@ class Assembly(ReplicaSet):
         copies = self.copies = Copies(self.name, self.children, self.asked_quorum, self._keys(), salt)
         self.absences = Absences(copies)
         self.doing_without = DoingWithout(self)
-        self.behind = Behind(copies, ends_with_heal=self.self_heal_daemon, changed=self.doing_without.tell)
+        self.behind = Behind(copies, ends_with_heal=self.self_heal_daemon, changed=self._tell_who_is_behind)
         self.told_behind = ToldBehind(self)
         clock = self.seams.clock
         self.laggards = Laggards(
@@ -195,6 +195,10 @@ class Assembly(ReplicaSet):
         self.doing_without.kept_out = self.known.kept_out
         self.doing_without.tell()
         self._tell_parents(better or self.suspects.decisive != suspect)
+
+    def _tell_who_is_behind(self) -> None:
+        self.doing_without.tell()
+        self.told_behind.tell()
 
     def _note_left_behind(self) -> None:
         if self.known.checking:

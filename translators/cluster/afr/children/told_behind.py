@@ -1,9 +1,9 @@
 """Programs of one user on one machine tell each other of a copy on a server that is `behind`, and alone.
 
 A program that has made changes without that copy knows that it is old, and does not use it. One that starts now could
-not know: it would read old text, and say that work goes on. So as long as the first one refuses the copy, it leaves a
-note in the folder that the user's programs share. It holds a lock on the note: one of a program that has ended does not
-count.
+not know: it would read old text, and say that work goes on. So from the first missed change on, the first one leaves
+a note in the folder that the user's programs share. A later note could come after another program has let the copy in.
+It holds a lock on the note: one of a program that has ended does not count.
 
 Disks of this machine need no notes: there one program has the volume, and the others go through it.
 """
@@ -22,7 +22,7 @@ from volgraph.graph.own_folder import folder_of, own_folder
 from volgraph.graph.sockets import Sockets
 
 from ..replica_set import ReplicaSet
-from .identities import Identity
+from .identities import NO_ID, Identity
 
 ENDING = ".behind"
 Identities = Mapping[int, Identity | None]
@@ -33,8 +33,10 @@ class ToldBehind:
     afr: ReplicaSet
     given_up: bool = False
     """A person has given up the newer copy in this program, or it is about to end."""
-    _own: dict[int, tuple[Path, int]] = field(init=False, factory=dict)
-    """By child, the note that this program has left, with the descriptor that has the lock."""
+    _disks: dict[int, Identity] = field(init=False, factory=dict)
+    """By child, its disk as the copies list it: it may have been away since this program began."""
+    _own: dict[tuple[int, frozenset[int]], tuple[Path, int]] = field(init=False, factory=dict)
+    """By child and newer copies, the note that this program has left, with the descriptor that has the lock."""
 
     def may_serve(self, admitted: Collection[int], identities: Identities) -> frozenset[int]:
         """The children that are not behind, as far as this program and the others know."""
@@ -42,7 +44,10 @@ class ToldBehind:
         shared = isinstance(self.afr.seams.network, Sockets)  # simulated disks may have the ids of others
         if not shared or not any(node.remote for node in children_first(self.afr)):
             return serving
-        self._tell(frozenset(admitted) - serving, identities)
+        for child in admitted:
+            if (identity := identities.get(child)) is not None:
+                self._disks |= {other: Identity(own, ()) for other, own in enumerate(identity.everyone) if own != NO_ID}
+        self.tell()
         told = dict[int, str]()
         if serving and len(serving) < len(self.afr.children) and not self.given_up:
             told = {child: why for child in serving if (why := self._why_not(child, serving, identities.get(child)))}
@@ -51,19 +56,21 @@ class ToldBehind:
 
     def close(self) -> None:
         self.given_up = True
-        self._tell((), {})
+        self.tell()
 
-    def _tell(self, refused: Collection[int], identities: Identities) -> None:
-        for child in self._own.keys() - refused:
-            note, lock = self._own.pop(child)
+    def tell(self) -> None:
+        """To be called when a copy falls behind, or is known to be healed."""
+        behind, keys = self.afr.behind, self.afr.copies.keys.pending
+        children = () if self.given_up else behind.children & self._disks.keys()
+        wanted = {(child, behind.newer_than(child)) for child in children}
+        for child, newer in wanted - self._own.keys():
+            with suppress(OSError):  # without the folder, each program knows only what it has done itself
+                self._own[child, newer] = _noted(self._disks[child], [keys[other] for other in newer])
+        for outdated in self._own.keys() - wanted:
+            note, lock = self._own.pop(outdated)
             with suppress(OSError):
                 note.unlink()
             os.close(lock)
-        for child in () if self.given_up else set(refused) - self._own.keys():
-            if (identity := identities.get(child)) is not None:
-                newer = self.afr.behind.newer_than(child)
-                with suppress(OSError):  # without the folder, each program knows only what it has done itself
-                    self._own[child] = _noted(identity, [self.afr.copies.keys.pending[other] for other in newer])
 
     def _why_not(self, child: int, serving: Collection[int], identity: Identity | None) -> str:
         """What another program says of a child, for people."""
