@@ -18,7 +18,7 @@ LONG_FILES = {
     *("test_no_version_is_lost", "test_missed_record", "test_plans_found", "test_like_os", "test_command_heal"),
     *("test_afr_strict_reads", "test_afr_healing", "test_posix_health", "test_shard", "test_lost_children"),
     *("test_afr_returning_copy_random", "test_each_disk_alone", "test_afr_disk_to_disk"),
-    *("test_folders_taken_away", "test_afr_half_made_changes"),
+    *("test_folders_taken_away", "test_afr_half_made_changes", "test_folders_rearranged"),
 }
 """The files whose tests try one promise on many cases, and take long for it."""
 LATER_FILES = {

@@ -58,7 +58,8 @@ async def _versions(afr: Afr, gfid: Gfid) -> Conflict:
     contents = direction(copies, Kind.DATA, afr.copies.quorum.majority).split
     holding = {child: copy for child, copy in copies.items() if child not in stand_ins(copies)}
     whole = {child: copy for child, copy in holding.items() if not any(copy.record.incomplete)}
-    versions = {afr.children[child].name: copy.iatt for child, copy in (whole or holding).items()}
+    parts = {child: copy for child, copy in holding.items() if copy.iatt.size}
+    versions = {afr.children[child].name: copy.iatt for child, copy in (whole or parts or holding).items()}
     why = "the versions differ" if whole else NOWHERE_WHOLE
     return Conflict.between(why if contents else "the attributes differ", versions)
 

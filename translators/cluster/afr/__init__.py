@@ -91,6 +91,7 @@ healing: how copies become equal again
     places, marks_of_moves    put objects at their names, and move them between directories
     half_made            settles a change of names in which a client has died, before a caller builds on it
     deadlocks            one copy decides where directories wait for each other
+    cut_files            files that a shard above has cut into blocks, which no heal can copy
     left_files           forgets files that a person has moved out of the only disks that had them
     removed_directories    forgets what copies missed in directories that are gone
     contents             heals bytes and attributes

@@ -36,9 +36,10 @@ from ..changelog import Kind
 from ..on_record import is_as_left
 from ..verdict import Copy, Direction, best_file
 from .comparing import BLOCK_BYTES, compare_bytes, device, in_groups, targets, xattrs_to_share
+from .cut_files import CANNOT_BE_KEPT, has_more_blocks
 from .edits import copies_that_count, was_on_all_copies
 from .examining import choose, examine_attributes, examine_contents, examine_target, latest_of_equal_directories
-from .healing import Healing, NotNow
+from .healing import AfterOthers, Healing, NotNow
 from .keeping import keep_bytes_beside
 from .later_writes import was_written_later
 from .renamed_files import require_same_name
@@ -99,7 +100,10 @@ async def heal_data(healing: Healing, found: Callable[[Gfid], None]) -> bool:
     behind_and_edited, equal = await _changed_by_hand(healing, source, unkept)
     edited += behind_and_edited
     for child in edited:
-        found(await keep_bytes_beside(healing, child))
+        try:
+            found(await keep_bytes_beside(healing, child))
+        except FileNotFoundError as error:
+            raise AfterOthers(f"it has no name on {healing.name(child)}: its directory must be healed first") from error
     sinks -= equal
     sources |= equal
     await healing.say_it_is_ours(healing.gfid, sources, sinks)
@@ -116,13 +120,14 @@ async def heal_data(healing: Healing, found: Callable[[Gfid], None]) -> bool:
 async def _decided(healing: Healing, found: Callable[[Gfid], None]) -> Direction:
     """Which copies of a file are right if every copy is blamed.
 
-    1. All copies are equal: all of them.
+    1. All copies are equal: all of them, unless an arbiter knows of later bytes.
     2. Only one has changed since all were known to be equal: this one (see `edits`).
     3. They differ otherwise, or no copy is whole: those that the policy chooses. Each other version is kept beside,
        unless it is to be discarded. SplitBrain: there is no policy, or it cannot tell.
 
     A copy that has only a part of the file has no version, if another copy is whole. NotNow: a whole one may be away.
-    One that a heal has made on a new disk has no version either, unless it is the only whole one.
+    One that a heal has made on a new disk has no version either, unless it is the only whole one. Among parts an empty
+    one has none: a heal may just have made it, and it would win as the newest.
     """
     incomplete = frozenset(child for child, copy in healing.copies.items() if any(copy.record.incomplete))
     if incomplete and healing.away and not healing.resolving:
@@ -130,11 +135,14 @@ async def _decided(healing: Healing, found: Callable[[Gfid], None]) -> Direction
     unfilled = await _not_filled_yet(healing)
     whole = (healing.copies.keys() - incomplete - unfilled) or frozenset(filter(healing.has_version, unfilled))
     nowhere_whole = not whole
-    healing.without_version = frozenset(healing.copies.keys() - whole if whole else ())
+    versions = whole or {child for child, copy in healing.copies.items() if copy.iatt.size}
+    healing.without_version = frozenset(healing.copies.keys() - versions if versions else ())
     files = {child: copy.iatt for child, copy in healing.copies.items() if child not in healing.without_version}
     compared = await compare_bytes(healing.afr, healing.call, files)
     if nowhere_whole:
         why = NOWHERE_WHOLE
+    elif _arbiter_knows_later_bytes(healing, files):
+        why = "the arbiter says that later bytes were on a disk that has been replaced"
     elif compared.alike:
         return Direction(frozenset(files), healing.without_version)
     elif not healing.resolving and (edited := await copies_that_count(healing, compared.groups)):
@@ -145,14 +153,23 @@ async def _decided(healing: Healing, found: Callable[[Gfid], None]) -> Direction
     if not (nowhere_whole or healing.away):  # else a copy that returns may end the conflict
         healing.afr.files.in_conflict(healing.gfid)
     right = choose(healing, compared.groups, why)
+    losers = [min(group) for group in compared.groups if group != right and not healing.policy.discard]
+    if any([await has_more_blocks(healing, child, healing.gfid) for child in losers]):
+        raise healing.conflict(f"{why}; {CANNOT_BE_KEPT}")
     if not nowhere_whole:
         healing.afr.files.decided(healing.gfid, right)
-    for group in compared.groups:
-        if group != right and not healing.policy.discard:
-            found(await keep_bytes_beside(healing, min(group)))
+    for child in losers:
+        found(await keep_bytes_beside(healing, child))
     others = frozenset(files) - right
     await healing.was_held_by_the_others(Stood.of(files[min(others or right)]))
     return Direction(right, others | healing.without_version)
+
+
+def _arbiter_knows_later_bytes(healing: Healing, whole: Collection[int]) -> bool:
+    """It blames each whole copy, and the copy that had what they missed is a new one by now."""
+    arbiters = [healing.found[child] for child in healing.afr.copies.keys.arbiters if child in healing.found]
+    blames_all = any(all(arbiter.record.pending[child][Kind.DATA] for child in whole) for arbiter in arbiters)
+    return blames_all and bool(healing.without_version)
 
 
 async def _not_filled_yet(healing: Healing) -> frozenset[int]:

@@ -23,6 +23,7 @@ from ..on_record import keeps_record
 from ..reads.inspecting import copies_of, look
 from ..reads.listing import ASIDE
 from ..verdict import conflict
+from .cut_files import has_more_blocks
 from .damage import blame_for_names
 from .healing import AfterOthers, Healing, NotNow, SplitBrain, lacking
 from .judging_names import Decision, Judge, holders_of
@@ -31,7 +32,7 @@ from .missing_files import MissingFile, MissingFiles, can_make_whole
 from .nameless import Adoption
 from .places import Places
 from .removed_directories import forget_removed_directories, forget_tree, has_removed
-from .renamed_files import has_name_from_a_person
+from .renamed_files import has_name_from_a_person, spare_archived_bytes
 from .report import MOVED_ELSEWHERE, Conflict
 from .simple_files import BYTES_MAX
 from .stand_ins import nobody_has_bytes
@@ -414,6 +415,8 @@ class Names:
         elif (name, child) in self.judge.elsewhere:
             await self.places.set_aside(child, self.places.at(name), there, stays=not needed)
         else:
+            if decision.iatt is not None and there.is_file:
+                await spare_archived_bytes(self.healing, child, there.gfid, decision.by)
             await self.places.take_away(child, name, there, needed, holders)
         del self.holders[name][child]
         self.changed = True
@@ -462,6 +465,9 @@ class Names:
         if await self.places.renamed_by_hand(child, decision.iatt) and (
             not has_missed_move or await has_name_from_a_person(self.healing, child, decision.iatt.gfid)
         ):
+            if await has_more_blocks(self.healing, min(decision.by), decision.iatt.gfid):
+                self.healing.remark(name, "it is cut into blocks, so it stays one file with two names")
+                return
             await self._require_latest_bytes(name, child, decision.iatt.gfid)
             await self._stop_writers(name, child, decision.iatt.gfid)
             self.decisions[name] = await self._made_own_file(name, decision.iatt, decision.by)

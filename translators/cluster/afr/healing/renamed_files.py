@@ -10,11 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
-from volgraph.graph import Gfid, Loc, Translator, children_first
+from volgraph.graph import ROOT_GFID, Gfid, Loc, Translator, children_first
 from volgraph.graph.missed import LACKED
 
 from ..changelog import Kind
-from ..on_record import missed_at, missed_nothing_at
+from ..on_record import missed_at, missed_nothing_at, owe_contents
+from ..reads.indices import MISSED, index_of
 from ..reads.inspecting import copies_of, look
 from ..reads.listing import ASIDE
 from .healing import AfterOthers, Healing
@@ -22,9 +23,9 @@ from .whereabouts import stands
 
 
 async def name_it_lacks(healing: Healing, source: int, sinks: Collection[int]) -> Loc | None:
-    """The name of the file on the source, if a sink has its old version at another one. None also if the name is not
+    """The name of the file on the source, if a sink has its old bytes at another one. None also if the name is not
     found soon (see `Whereabouts.find_soon`)."""
-    old = [healing.child(sink) for sink in sorted(sinks) if healing.has_version(sink)]
+    old = [healing.child(sink) for sink in sorted(sinks) if healing.copies[sink].iatt.size]
     local = list(filter(_is_local, old))
     if not local or healing.copies[source].iatt.nlink > 1 or healing.gfid in healing.run.renamed:
         return None
@@ -39,20 +40,37 @@ async def name_it_lacks(healing: Healing, source: int, sinks: Collection[int]) -
 async def require_same_name(
     healing: Healing, source: int, sinks: Collection[int], found: Callable[[Gfid], None]
 ) -> None:
-    """AfterOthers, once in a heal: a sink has the file at another name."""
+    """AfterOthers, once in a heal: a sink has the file at another name. A part of the file is no version to keep: it is
+    completed first, and the directory follows."""
     if (place := await name_it_lacks(healing, source, sinks)) is not None:
         healing.run.renamed.add(healing.gfid)
-        healing.look_into(place.parent)
-        found(place.parent)
-        healing.progress = True
-        raise AfterOthers("a copy has it at another name: its directory must be healed first")
+        for directory in await _way_that_differs(healing, source, sinks, place.parent):
+            healing.look_into(directory)
+            found(directory)
+        if any(map(healing.has_version, sinks)):
+            healing.progress = True
+            raise AfterOthers("a copy has it at another name: its directory must be healed first")
+
+
+async def _way_that_differs(healing: Healing, source: int, sinks: Collection[int], directory: Gfid) -> list[Gfid]:
+    """The directories down to this one, from the lowest that the sinks have at its place. A person may have taken the
+    others away, and no mark leads to them."""
+    way, call = [directory], healing.call
+    while way[0] != ROOT_GFID:
+        place = await healing.run.whereabouts.find_soon(healing.child(source), call, way[0])
+        if place is None or all([await stands(healing.child(sink), call, place, way[0]) for sink in sorted(sinks)]):
+            break
+        way.insert(0, place.parent)
+    return way
 
 
 async def has_name_from_a_person(healing: Healing, child: int, gfid: Gfid) -> bool:
     """For a file that the volume has moved while the child was away: has a person renamed it there, too? Then its name
     there is on no record, and nothing would remove it: both names would be one file for ever. False in any doubt."""
     afr, node, call = healing.afr, healing.child(child), healing.call
-    if healing.away or afr.suspects.children or afr.afrs_below or not _is_local(node):
+    if healing.away or afr.suspects.children or afr.afrs_below:
+        return False
+    if not _is_local(node) and not await _was_used_alone(healing, child):
         return False
     place = await healing.run.whereabouts.find_soon(node, call, gfid)
     if place is None or place.name.startswith(ASIDE) or not await stands(node, call, place, gfid):
@@ -66,6 +84,29 @@ async def has_name_from_a_person(healing: Healing, child: int, gfid: Gfid) -> bo
     if any(copy.record.pending[child][Kind.ENTRY] for copy in copies.values()):
         return bool(await missed_nothing_at(afr, call, place.parent, place.name, [child]))
     return (await missed_at(afr, call, place.parent, place.name)).get(child, LACKED) == LACKED
+
+
+async def _was_used_alone(healing: Healing, child: int) -> bool:
+    """Only then is the tree of a server searched: a program may have renamed the file there."""
+    afr, known = healing.afr, healing.run.used_alone
+    if afr.copies.quorum.overlaps or not afr.has_only_our_bricks:
+        return False
+    if child not in known:
+        known[child] = bool(await index_of(healing.child(child), healing.call, [MISSED]))
+    return known[child]
+
+
+async def spare_archived_bytes(healing: Healing, child: int, gfid: Gfid, others: Collection[int]) -> None:
+    """The `others` have another file at the name where this child has `gfid`. If they have moved the old one away, and
+    the child alone has written it, that write meant the name. It follows the file all the same, so what it overwrites
+    has to be kept beside."""
+    afr = healing.afr
+    if afr.copies.quorum.overlaps or not afr.has_only_our_bricks:
+        return
+    copies = copies_of(afr.copies.keys, await look(afr, healing.call, Loc(gfid)))
+    for other in sorted(copies.keys() & others) if child in copies else ():
+        if copies[child].record.pending[other][Kind.DATA] and not any(copies[other].record.incomplete):
+            await owe_contents(afr, healing.call, gfid, other, [child], [Kind.DATA])
 
 
 def _is_local(child: Translator) -> bool:

@@ -53,6 +53,8 @@ async def give_gfid(
     refusing = [child for child in saved if child in outcomes and outcomes[child].errno == errno.ENODATA]
     if refusing and found and found[0].is_file and call.pid >= 0:
         await _settle_backup(afr, loc, found[0], refusing[0])
+    elif refusing and found and found[0].is_dir and call.pid >= 0:
+        await _settle_successor(afr, loc, found[0], refusing[0])
     elif len(found) > 1 and found[0].is_file:
         await afr.healer.examine(found[0].gfid)
 
@@ -62,7 +64,19 @@ async def _settle_backup(afr: ReplicaSet, loc: Loc, file: Iatt, child: int) -> N
     the place of the new one, nor write to the backup. EIO: that takes a heal, as the backup is long."""
     if file.size <= QUICK_BYTES_MAX:
         await afr.healer.settle(loc.parent, b"")
-    outcomes = await look(afr, afr.copies.own_call(), loc)
-    if child in outcomes and outcomes[child].errno == errno.ENODATA:
+    if await _still_lacks_gfid(afr, loc, child):
         raise CopiesDiffer(f"{afr.name}: a person has saved this file anew on one copy: run volgraph heal --verify")
     await afr.healer.examine(file.gfid)
+
+
+async def _settle_successor(afr: ReplicaSet, loc: Loc, directory: Iatt, child: int) -> None:
+    """A person has moved the directory on this child, and put something else at its name. If the name still led to the
+    directory, a caller would remove or overwrite the moved files. EIO: that cannot be settled now."""
+    await afr.healer.settle_place(loc.parent, directory.gfid)
+    if await _still_lacks_gfid(afr, loc, child):
+        raise CopiesDiffer(f"{afr.name}: a person has replaced this directory on one copy: run volgraph heal --verify")
+
+
+async def _still_lacks_gfid(afr: ReplicaSet, loc: Loc, child: int) -> bool:
+    outcomes = await look(afr, afr.copies.own_call(), loc)
+    return child in outcomes and outcomes[child].errno == errno.ENODATA
