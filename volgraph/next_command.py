@@ -32,10 +32,13 @@ FIRST = "first, if the disk has errors:"
 """Such a command is listed before all others: a write may be the end of that disk."""
 HANGS = re.compile(r"the server on ([^\s)]+) hangs")
 GLUSTER = re.compile(
-    r"to (start it|let this client in|allow changes): (gluster volume [a-z]+ [\w-]+ [\w.-]+(?: on| off)?)", re.ASCII
+    r"to (start it|find its process|let this client in|allow changes): "
+    r"(gluster volume [a-z]+ [\w-]+ [\w.-]+(?: on| off)?)",
+    re.ASCII,
 )
 GLUSTER_DOES = {
-    "start it": "on a server of the cluster: starts the bricks that do not run",
+    "start it": "on a server of the cluster: starts the bricks that do not run; a lost disk needs replace-brick",
+    "find its process": "on a server of the cluster: shows the pid of the brick that hangs; kill it, then start it",
     "let this client in": "on a server of the cluster: lets clients call from any port, after a stop and a start",
     "allow changes": "on a server of the cluster: lets clients change the volume, unless features.worm is on",
 }

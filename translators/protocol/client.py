@@ -6,6 +6,7 @@ import errno
 import logging
 import os
 import re
+import shlex
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
@@ -471,6 +472,18 @@ class Client(Translator):
         return f"{self.remote_host}:{self.remote_subvolume}" if is_brick else self.server
 
     @property
+    def _cluster_volume(self) -> str:
+        """The volume of a GlusterFS cluster that this is a brick of; "" for any other server."""
+        found = OF_CLUSTER.fullmatch(self.name) if self.remote_port is None else None
+        return found[1] if found else ""
+
+    @property
+    def replaced_by_glusterd(self) -> str:
+        """For a brick of a cluster, the command that puts another in its place; else ""."""
+        volume = self._cluster_volume
+        return volume and f"gluster volume replace-brick {volume} {shlex.quote(self._place)} HOST:/NEW commit force"
+
+    @property
     def served_volume(self) -> tuple[str, str]:
         return self.server.lower(), self.remote_subvolume
 
@@ -478,10 +491,13 @@ class Client(Translator):
     def way_back(self) -> str:
         if self._refused or self._attached is not None:  # the server runs, and `down_reason` says what it lacks
             return self._correction
-        if self._hangs or self._is_kept_waiting:
+        hangs = self._hangs or self._is_kept_waiting
+        if hangs and (volume := self._cluster_volume):
+            return f"the brick does not answer; to find its process: gluster volume status {volume} detail"
+        if hangs:
             return f"the server on {self.remote_host} hangs"
-        if self.remote_port is None and (found := OF_CLUSTER.fullmatch(self.name)):
-            brick = f"for its brick; to start it: gluster volume start {found[1]} force"
+        if volume := self._cluster_volume:
+            brick = f"for its brick; to start it: gluster volume start {volume} force"
             return f"glusterd has to run on {self.remote_host}, and a process {brick}"
         start = f"start the server on {self.remote_host}"
         return start if self._was_let_in or self.remote_port is None else f"{start} or correct remote-port"
@@ -649,7 +665,7 @@ class Client(Translator):
         """True if the server is up and has nothing to write back. Of GlusterFS that is known only in a cluster."""
         if self._ready is None or self._ready.limits.known:
             return self._ready is not None and self._ready.limits.flush_only_unlocks
-        return self.remote_port is None and OF_CLUSTER.fullmatch(self.name) is not None
+        return bool(self._cluster_volume)
 
     def release(self, fd: Fd) -> None:
         slot = self._fds.drop(fd)

@@ -231,11 +231,29 @@ async def _page(node: Translator, call: Call, gfid: Gfid, after: Missed | None, 
 async def _meant(afr: ReplicaSet, call: Call, gfid: Gfid, witness: int, entries: Sequence[Missed]) -> list[About]:
     """Each entry of a witness, with the children that it is about. One that names no copy is about those that the
     witness blames. With three copies the two good ones list the same names: if each meant all others, every copy would
-    count as outdated, and nothing could be healed."""
+    count as outdated, and nothing could be healed.
+
+    Such an entry does not say what stood at the name. It proves a removal only if the witness had all names of that
+    copy. One that the copy blames in turn may be a new brick, on which a program has found the name free.
+    """
     about = {copy_tag(key): [child] for child, key in enumerate(afr.copies.keys.pending)}
-    if any(entry.copy == EVERY_COPY for entry in entries):
-        about[EVERY_COPY] = await _blamed(afr, call, gfid, witness)
-    return [(entry, about.get(entry.copy, ())) for entry in entries]
+    unnamed = [entry for entry in entries if entry.copy == EVERY_COPY]
+    blamed = await _blamed(afr, call, gfid, witness) if unnamed else []
+    ahead = [child for child in blamed if await _says_it_lacks_names(afr, call, gfid, child, witness)]
+    about[EVERY_COPY] = [child for child in blamed if child not in ahead]
+    doubted = [(attrs.evolve(entry, stood=NOTHING), ahead) for entry in unnamed] if ahead else []
+    return [*((entry, about.get(entry.copy, ())) for entry in entries), *doubted]
+
+
+async def _says_it_lacks_names(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, witness: int) -> bool:
+    """Does this child blame the witness for names of the directory? True also if it is up and cannot tell."""
+    if child not in afr.copies.up:
+        return False
+    try:
+        reply = await afr.children[child].lookup(call.with_xdata(afr.copies.keys.asked), Loc(gfid))
+    except OSError as error:
+        return error.errno not in ABSENT
+    return bool(Record.read(afr.copies.keys, reply.xdata).pending[witness][Kind.ENTRY])
 
 
 async def _blamed(afr: ReplicaSet, call: Call, gfid: Gfid, witness: int) -> list[int]:

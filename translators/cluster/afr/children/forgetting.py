@@ -35,10 +35,14 @@ def require_forgettable(afr: ReplicaSet, known: KnownChildren, name: str) -> int
     copy that lacks changes would serve old files, though the command was refused.
 
     EINVAL: there is no such copy. EBUSY: it takes part. ENOTCONN: another child is down, and would go on blaming it.
+    EPERM: it is a brick of a GlusterFS cluster.
     """
     if name not in afr.copies.names:
         raise fail(errno.EINVAL, f"{afr.name} has no copy '{name}': it has {', '.join(afr.copies.names)}")
     copy = afr.copies.names.index(name)
+    if copy < len(afr.children) and (command := getattr(afr.children[copy], "replaced_by_glusterd", "")):
+        why = "glusterd would start it again, and its old files would count as good"
+        raise fail(errno.EPERM, f"{name} cannot be forgotten: {why}. If its disk is lost, type on a server: {command}")
     if copy in afr.copies.up:
         first = "leave it out of the spec, start all programs that use the mirror again, and then type this"
         raise fail(errno.EBUSY, f"{name} is up and takes part: {first}")

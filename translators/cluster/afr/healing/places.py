@@ -21,7 +21,7 @@ from volgraph.graph.stamps import Stamp, stamped
 from volgraph.translators.cluster.file_names import cut
 
 from ..changelog import Kind, packed
-from ..on_record import forget, forget_list, missed_at, missed_by_copies, told_again, was_removed
+from ..on_record import forget, forget_list, keeps_record, missed_at, missed_by_copies, told_again, was_removed
 from ..reads.inspecting import ABSENT
 from ..reads.listing import ASIDE, entries_of, list_all, list_directory
 from ..verdict import contents_of, naming_full_copy
@@ -203,7 +203,9 @@ class Places:
             await node.mkdir(making, new, stat.S_IMODE(iatt.mode), 0)
         others = [other for other in range(len(healing.afr.copies.keys.pending)) if other != child]
         missed = told_again(healing.afr, await missed_by_copies(healing.afr, call, iatt.gfid), others)
-        if missed:  # else a file that was moved in here would be taken for one that was moved out
+        # Without this blame, a file that was moved in here would be taken for one that was moved out. On bricks of
+        # GlusterFS, a file would count as replaced by the one of the same name in the other directory.
+        if missed or (below and not await keeps_record(node, call)):
             await healing.add(child, Loc(wanted.gfid), healing.afr.copies.keys.owed(others, [Kind.ENTRY]), missed)
         for inside, _ in below:
             await node.rename(call, Loc(parent=iatt.gfid, name=inside), Loc(parent=wanted.gfid, name=inside))

@@ -1,0 +1,102 @@
+"""A brick of a cluster is lost, and more goes wrong before its successor is filled."""
+
+import errno
+import os
+import signal
+
+import pytest
+
+import volgraph
+from tests.acceptance.copies.histories import common
+from tests.interop.glusterd import running_cluster
+from tests.interop.real_gluster import wait_until
+from volgraph.command import main
+from volgraph.translators import Afr
+
+pytestmark = pytest.mark.interop
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        yield cluster
+
+
+def without_healer(cluster, name, *kind, bricks):
+    volume = cluster.volume(name, *kind, bricks=bricks, start=False)
+    volume.set(cluster_self_heal_daemon="off")
+    volume.start()
+    return volume
+
+
+def replace(volume, number):
+    host, old = volume.cluster.host, volume.bricks[number]
+    new = volume.bricks[number] = old.with_suffix(".new")
+    volume.cluster.gluster("volume", "replace-brick", volume.name, f"{host}:{old}", f"{host}:{new}", "commit", "force")
+    volume.start()
+
+
+def wait_for_all(vol):
+    (afr,) = vol.graph.find(Afr)
+    wait_until(lambda: len(afr.copies.up) == len(afr.children), "all bricks take part")
+
+
+def test_names_that_are_used_on_the_new_brick_alone_take_nothing_from_the_old_one(cluster):
+    volume = without_healer(cluster, "pair", "replica", "2", bricks=2)
+    old = {path: path.encode() for path in ("log", "photos/same", "photos/2025/a", "tried/b")}
+    with volgraph.open_sync(volume.url) as vol:
+        wait_for_all(vol)
+        for path, data in old.items():
+            vol.makedirs(os.path.dirname(f"/{path}"), exist_ok=True)
+            vol.write_bytes(path, data)
+    replace(volume, 0)
+    volume.kill_brick(1)
+    with volgraph.open_sync(volume.url) as vol:
+        vol.mkdir("photos")
+        vol.mkdir("tried")
+        vol.rmdir("tried")
+        for path in ("log", "photos/same"):
+            vol.write_bytes(path, b"new")
+    volume.start()
+    with volgraph.open_sync(volume.url) as vol:
+        wait_for_all(vol)
+        assert vol.heal().clean
+    found = common(*volume.bricks)
+    assert sorted(filter(None, found.values())) == sorted([*old.values(), b"new", b"new"])
+    assert found["photos/2025/a"] == b"photos/2025/a"
+
+
+def test_a_copy_that_the_arbiter_blames_becomes_good_only_by_a_decision(cluster):
+    volume = without_healer(cluster, "judged", "replica", "3", "arbiter", "1", bricks=3)
+    with volgraph.open_sync(volume.url) as vol:
+        wait_for_all(vol)
+        vol.write_bytes("/f", b"old")
+        volume.kill_brick(0)
+        vol.write_bytes("/f", b"newer")
+    volume.start()
+    replace(volume, 1)
+    with volgraph.open_sync(volume.url) as vol:
+        wait_for_all(vol)
+        (conflict,) = vol.heal().split_brain
+        assert "the arbiter says" in conflict.reason
+        with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+            vol.read_bytes("/f")
+        assert vol.heal(resolve="source=judged-client-0").clean
+        assert vol.read_bytes("/f") == b"old"
+
+
+def test_the_advice_for_a_hanging_or_lost_brick_is_a_command_of_the_cluster(cluster, capsys):
+    volume = without_healer(cluster, "advised", "replica", "3", bricks=3)
+    pid = volume.pids()[volume.bricks[0]]
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        main(["status", volume.url])
+        said = capsys.readouterr().out
+        assert "volgraph serve" not in said
+        assert "\n  gluster volume status advised detail " in said
+        assert str(pid) in cluster.gluster("volume", "status", "advised", "detail")
+    finally:
+        os.kill(pid, signal.SIGCONT)
+    volume.kill_brick(0)
+    assert main(["heal", "--forget", "advised-client-0", volume.url]) == 1
+    assert f"gluster volume replace-brick advised {cluster.host}:{volume.bricks[0]} " in capsys.readouterr().err
