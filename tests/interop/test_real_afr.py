@@ -229,7 +229,7 @@ async def test_the_real_client_writes_and_the_real_daemon_heals(gluster: Gluster
 async def test_each_was_away_once(gluster: Gluster, pair: Pair, healer: str) -> None:
     """Both have what either has. Where a copy has missed that a name was removed, and itself has what the other lacks,
     the real one keeps that name; ours knows which it was from our bricks. The list of a real brick proves no removal
-    here: it looks the same if the brick is new, and never had the file (test_replaced_bricks.py)."""
+    here, so the file is kept beside: the brick may be new, and never have had it (test_replaced_bricks.py)."""
     async with volgraph.open(our_afr(pair.remotes, heals=False)) as volume:
         for name in ("removed", "kept"):
             await volume.write_bytes(name, b"old")
@@ -248,9 +248,10 @@ async def test_each_was_away_once(gluster: Gluster, pair: Pair, healer: str) -> 
         heal_with_the_daemon(gluster, pair)
     left, right = (contents(pair.folder / name) for name in ("b0", "b1"))
     assert differences(left, right) == []
-    is_known = healer == "ours" and not isinstance(pair.bricks[0], Brick)
-    names = {"kept", "made without 0", "made without 1"} | (set() if is_known else {"removed"})
-    assert {path.decode() for path in left} == names
+    names = {"kept", "made without 0", "made without 1"} | (set() if healer == "ours" else {"removed"})
+    if healer == "ours" and isinstance(pair.bricks[0], Brick):
+        names.add("removed.conflict")
+    assert {path.decode().partition("-")[0] for path in left} == names
 
 
 async def test_the_real_healer_leaves_alone_what_tells_of_kept_versions(gluster: Gluster, pair: Pair) -> None:

@@ -35,3 +35,15 @@ def test_a_file_that_a_person_has_renamed_is_whole_at_both_names(a, b):
     with opened(a, b) as vol:
         assert vol.heal(verify=True).clean
         assert vol.read_bytes("/f") == vol.read_bytes("/g") == DATA
+
+
+def test_two_files_are_not_equal_by_their_first_blocks(a, b):
+    with opened(a, b) as vol:
+        vol.write_bytes("/first", DATA)
+    for there, gone in ((a, b), (b, a)):
+        with away(gone), opened(a, b) as vol:
+            vol.write_bytes("/f", DATA + there.name.encode())
+    with opened(a, b) as vol:
+        assert vol.heal().split_brain
+        assert vol.heal(resolve="source=a").clean
+        assert {vol.read_bytes(name) for name in vol.listdir("/")} == {DATA, DATA + b"a", DATA + b"b"}

@@ -40,3 +40,15 @@ def test_a_file_that_was_renamed_on_each_becomes_two(order, one, two):
 def test_a_write_to_the_name_does_not_destroy_the_archived_file(order, archive):
     found = healed(order, [f"rename d/S {archive}", "rename d/file d/S"], ["write_bytes d/S"])
     assert sorted(filter(None, found.values())) == [b"d/S", b"d/file", b"new"]
+
+
+@pytest.mark.parametrize("order", ["ab", "ba"])
+def test_nor_a_file_in_an_archived_folder(order):
+    found = healed(order, ["rename d old", "mkdir d"], ["write_bytes d/S"])
+    assert sorted(filter(None, found.values())) == [b"d/S", b"d/file", b"new"]
+
+
+@pytest.mark.parametrize("order", ["ab", "ba"])
+def test_two_files_that_have_each_replaced_the_other_both_stay(order):
+    found = healed(order, ["rename d/S d/file"], ["rename d/file d/S"])
+    assert (found["/d/file"], found["/d/S"]) == (b"d/S", b"d/file")

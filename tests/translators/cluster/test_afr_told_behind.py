@@ -1,5 +1,8 @@
 """The note by which one program tells others of a copy that is behind."""
 
+import os
+import signal
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -27,3 +30,20 @@ def test_others_see_a_note_only_when_it_is_written_and_locked(tmp_path: Path, mo
 
     assert (seen, note.exists()) == ([[]], True)
     assert list(told_behind._notes(DISK)) == [["trusted.afr.a"]]
+
+
+@pytest.mark.parametrize(("ending", "counts"), [(told_behind.ENDING, True), (told_behind.EARLY_ENDING, False)])
+def test_a_stopped_program_keeps_out_only_a_copy_that_it_has_refused(tmp_path, monkeypatch, ending, counts):
+    monkeypatch.setattr(told_behind, "own_folder", lambda: str(tmp_path))
+    monkeypatch.setattr(told_behind, "folder_of", lambda uid: str(tmp_path))
+    note, lock = told_behind._noted(DISK, ["trusted.afr.a"], ending)
+    with subprocess.Popen(["sleep", "60"]) as writer:
+        try:
+            note.rename(note.with_name(note.name.replace(f".{os.getpid()}-", f".{writer.pid}-")))
+            assert any(told_behind._notes(DISK))
+            writer.send_signal(signal.SIGSTOP)
+            os.waitpid(writer.pid, os.WUNTRACED)
+            assert any(told_behind._notes(DISK)) == counts
+        finally:
+            writer.kill()
+            os.close(lock)

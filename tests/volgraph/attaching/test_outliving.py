@@ -14,6 +14,11 @@ from volgraph.translators.protocol.calls import Calls
 pytestmark = pytest.mark.anyio
 
 
+class WithDisks:
+    def finds_a_disk(self) -> bool:
+        return True
+
+
 def attached() -> Outliving:
     """It has no bricks, and so never finds an owner by itself."""
     return Outliving("mirror", [Attached("owner", remote_host="pid-0", remote_subvolume="mirror")])
@@ -38,7 +43,7 @@ async def test_an_owner_that_is_about_to_come_is_waited_for(monkeypatch: pytest.
     monkeypatch.setattr(outliving, "LOOK_SECONDS", 0.05)
     node, looks = attached(), [False, *[True] * 9]
 
-    class Starting:
+    class Starting(WithDisks):
         def start(self) -> bool:
             return bool(looks) and looks.pop(0)
 
@@ -55,7 +60,7 @@ async def test_a_next_owner_that_cannot_start_is_not_tried_for_ever(monkeypatch:
     monkeypatch.setattr(outliving, "LOOK_SECONDS", 0.01)
     node, started = attached(), list[bool]()
 
-    class Failing:
+    class Failing(WithDisks):
         """Each second look finds the process that the last one has started."""
 
         def start(self) -> bool:

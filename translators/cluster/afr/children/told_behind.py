@@ -3,7 +3,8 @@
 A program that has made changes without that copy knows that it is old, and does not use it. One that starts now could
 not know: it would read old text, and say that work goes on. So from the first missed change on, the first one leaves
 a note in the folder that the user's programs share. A later note could come after another program has let the copy in.
-It holds a lock on the note: one of a program that has ended does not count.
+It holds a lock on the note: one of a program that has ended does not count. An early note, of a copy that is still
+away, does not count either while its program is stopped: that cannot take it back when another one heals the copy.
 
 Disks of this machine need no notes: there one program has the volume, and the others go through it.
 """
@@ -25,6 +26,7 @@ from ..replica_set import ReplicaSet
 from .identities import NO_ID, Identity
 
 ENDING = ".behind"
+EARLY_ENDING = ".early" + ENDING
 Identities = Mapping[int, Identity | None]
 
 
@@ -35,8 +37,9 @@ class ToldBehind:
     """A person has given up the newer copy in this program, or it is about to end."""
     _disks: dict[int, Identity] = field(init=False, factory=dict)
     """By child, its disk as the copies list it: it may have been away since this program began."""
-    _own: dict[tuple[int, frozenset[int]], tuple[Path, int]] = field(init=False, factory=dict)
-    """By child and newer copies, the note that this program has left, with the descriptor that has the lock."""
+    _refused: frozenset[int] = field(init=False, default=frozenset())
+    _own: dict[tuple[int, frozenset[int], str], tuple[Path, int]] = field(init=False, factory=dict)
+    """By child, newer copies and ending, the note of this program, with the descriptor that has the lock."""
 
     def may_serve(self, admitted: Collection[int], identities: Identities) -> frozenset[int]:
         """The children that are not behind, as far as this program and the others know."""
@@ -47,6 +50,7 @@ class ToldBehind:
         for child in admitted:
             if (identity := identities.get(child)) is not None:
                 self._disks |= {other: Identity(own, ()) for other, own in enumerate(identity.everyone) if own != NO_ID}
+        self._refused = frozenset(admitted) - serving
         self.tell()
         told = dict[int, str]()
         if serving and len(serving) < len(self.afr.children) and not self.given_up:
@@ -62,10 +66,12 @@ class ToldBehind:
         """To be called when a copy falls behind, or is known to be healed."""
         behind, keys = self.afr.behind, self.afr.copies.keys.pending
         children = () if self.given_up else behind.children & self._disks.keys()
-        wanted = {(child, behind.newer_than(child)) for child in children}
-        for child, newer in wanted - self._own.keys():
+        wanted = {
+            (child, behind.newer_than(child), ENDING if child in self._refused else EARLY_ENDING) for child in children
+        }
+        for child, newer, ending in wanted - self._own.keys():
             with suppress(OSError):  # without the folder, each program knows only what it has done itself
-                self._own[child, newer] = _noted(self._disks[child], [keys[other] for other in newer])
+                self._own[child, newer, ending] = _noted(self._disks[child], [keys[other] for other in newer], ending)
         for outdated in self._own.keys() - wanted:
             note, lock = self._own.pop(outdated)
             with suppress(OSError):
@@ -82,10 +88,10 @@ class ToldBehind:
         return ""
 
 
-def _noted(disk: Identity, newer: Collection[str]) -> tuple[Path, int]:
+def _noted(disk: Identity, newer: Collection[str], ending: str = ENDING) -> tuple[Path, int]:
     """`newer`: the keys of the copies that have what this disk misses. The note gets its name when it is written and
     locked: others would remove one without a lock, and take an empty one for the whole."""
-    note = Path(own_folder(), f"{disk.own.hex()}.{os.getpid()}-{os.urandom(4).hex()}{ENDING}")
+    note = Path(own_folder(), f"{disk.own.hex()}.{os.getpid()}-{os.urandom(4).hex()}{ending}")
     begun = note.with_suffix(".begun")
     file = os.open(begun, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
@@ -110,4 +116,13 @@ def _notes(disk: Identity) -> Iterator[list[str]]:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 note.unlink()
             except BlockingIOError:
-                yield file.read().decode("utf-8", "surrogateescape").split("\n")
+                if not note.name.endswith(EARLY_ENDING) or _writer_runs(note):
+                    yield file.read().decode("utf-8", "surrogateescape").split("\n")
+
+
+def _writer_runs(note: Path) -> bool:
+    """False if it is stopped, or has ended and left the lock to a process that it has forked."""
+    pid = note.name.split(".")[1].partition("-")[0]
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1] not in (b"T", b"t", b"Z")
+    return False

@@ -161,7 +161,7 @@ class Run:
     renamed: set[Gfid] = field(factory=set)
     """Files that have waited for their directory, as a copy had them at another name (see `renamed_files`)."""
     used_alone: dict[int, bool] = field(factory=dict)
-    """By server that was asked: does it blame another copy for anything?"""
+    """By child that was asked: does it blame another copy for anything?"""
     makes_none_whole: bool = False
     """A brick has said that it cannot make a file together with its contents and marks."""
     out_of_reach: dict[Gfid, set[int]] = field(factory=dict)

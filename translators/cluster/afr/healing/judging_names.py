@@ -12,16 +12,17 @@ from collections.abc import Collection, Mapping
 from volgraph.graph import Gfid, Iatt, Loc, Translator
 from volgraph.graph.keys import MOVED_BY_FSCK, MOVED_BY_HAND_KEY
 from volgraph.graph.lazy_attrs import define, field, frozen
-from volgraph.graph.missed import LACKED, UNKNOWN, Stood
+from volgraph.graph.missed import LACKED, NOTHING, UNKNOWN, Stood
 
 from ..changelog import Kind, Record
-from ..on_record import OnRecord, is_what_it_missed, missed_at, missed_by_copies, was_removed
+from ..on_record import OnRecord, is_what_it_missed, keeps_record, missed_at, missed_by_copies, was_removed
 from ..reads.competing import are_successors, competing
 from ..reads.inspecting import ABSENT, look_for_moves, placing_copies
 from ..reads.interrupted import interrupted, seems_replaced
 from ..reads.listing import ASIDE, entries_of, list_all
 from ..verdict import Copy, conflict, standing, taking_part
 from .comparing import compare_bytes
+from .cut_files import has_more_blocks
 from .healing import Healing, SplitBrain
 from .later_writes import was_written_later
 from .places import hidden_name
@@ -117,6 +118,8 @@ class Judge:
         rest = holding.keys() - stale
         if rest and all(self._seems_replaced(name, child, holding[child]) for child in rest):
             return Decision(None, self.sources, beside=frozenset(rest))
+        if rest and all([await self._seems_removed(name, child, holding) for child in sorted(rest)]):
+            return Decision(None, self.sources, beside=frozenset(rest))
         if len(holding) == 1 and not stale and not self.outcome_unknown:  # the others have missed that it was made
             return Decision(iatts[0], frozenset(holding))
         if len(stale) == len(self.healing.members) and UNKNOWN in self.missed.get(name, {}).values():
@@ -142,6 +145,22 @@ class Judge:
         """It must not come back as the present version. But nothing proves that it is an old one, so it is kept."""
         is_ours = child in self.interrupted and (name, child) not in self.by_hand
         return is_ours and seems_replaced(iatt, self.missed.get(name, {}).get(child))
+
+    async def _seems_removed(self, name: bytes, child: int, holding: Mapping[int, Iatt]) -> bool:
+        """The same if only a brick of GlusterFS that has missed other names lists this one (see `on_record`). The
+        volume has most likely removed the object, and with it the later blocks of a sharded file."""
+        if not self.healing.afr.servers or self.missed.get(name, {}).get(child) != NOTHING:
+            return False
+        for other in sorted(self.named.intersection(self.healing.members) - holders_of(holding[child], holding)):
+            if not self.outdated(name, other) and not await keeps_record(self.healing.child(other), self.healing.call):
+                return True
+        return False
+
+    def _changed_it_alone(self, name: bytes, child: int) -> bool:
+        """Is it on record that all other copies have missed a change of this name?"""
+        others = set(self.healing.members) - {child}
+        all_missed = others <= self.named and all(self.outdated(name, other) for other in others)
+        return all_missed and not self.healing.afr.copies.quorum.overlaps
 
     async def _is_stale(self, name: bytes, child: int, holding: Mapping[int, Iatt]) -> bool:
         """Has the volume removed what a copy has at a name, or moved it elsewhere? The cases, in their order:
@@ -181,7 +200,10 @@ class Judge:
         if stood is None:
             return await self._is_stale_without_record(name, child, iatt)
         # The object may have been moved to this name just when the copy went. The record then has it at the old name.
-        stood = self._stood.get((child, iatt.gfid), stood)
+        # A file that was moved here on this copy alone, and that no other copy has any more, is its last version.
+        is_own_move = iatt.is_file and self._changed_it_alone(name, child)
+        if not is_own_move or await self.healing.any_has(set(self.healing.members) - {child}, iatt.gfid):
+            stood = self._stood.get((child, iatt.gfid), stood)
         if stood.gfid != iatt.gfid and child in self.healing.afr.copies.unfilled:
             if await self._is_stale_without_record(name, child, iatt):
                 return True
@@ -424,7 +446,8 @@ class Judge:
         without = set(healing.members) - holders_of(holding[child], holding)
         is_elsewhere = await healing.has(child, first.gfid) or await healing.any_has(without, own)
         is_successor = are_successors(self.missed.get(name, {}), child, holders_of(first, holding))
-        return is_elsewhere or (child, own) in self._stood or is_successor
+        is_removed = (child, own) in self._stood or await self._seems_removed(name, child, holding)
+        return is_elsewhere or is_removed or is_successor
 
     def _chosen(self, name: bytes, good: Mapping[int, Iatt]) -> Iatt:
         """The object that the policy chooses. SplitBrain: there is no policy, or it cannot tell."""
@@ -459,6 +482,8 @@ class Judge:
     async def _alike(self, one: int, two: int, holding: Mapping[int, Iatt]) -> bool:
         """Is the file of the second copy equal to that of the first, or the beginning of it?"""
         files: Collection[int] = (one, two)
+        if any([await has_more_blocks(self.healing, child, holding[child].gfid) for child in files]):
+            return False  # only the first blocks could be compared
         compared = await compare_bytes(self.healing.afr, self.healing.call, {c: holding[c] for c in files})
         return compared.alike or (one in compared.whole)
 

@@ -415,8 +415,8 @@ class Names:
         elif (name, child) in self.judge.elsewhere:
             await self.places.set_aside(child, self.places.at(name), there, stays=not needed)
         else:
-            if decision.iatt is not None and there.is_file:
-                await spare_archived_bytes(self.healing, child, there.gfid, decision.by)
+            if decision.iatt is not None:
+                await spare_archived_bytes(self.healing, child, there, decision.by)
             await self.places.take_away(child, name, there, needed, holders)
         del self.holders[name][child]
         self.changed = True

@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
-from volgraph.graph import ROOT_GFID, Gfid, Loc, Translator, children_first
+from volgraph.graph import ROOT_GFID, Gfid, Iatt, Loc, Translator, children_first
 from volgraph.graph.missed import LACKED
 
 from ..changelog import Kind
 from ..on_record import missed_at, missed_nothing_at, owe_contents
 from ..reads.indices import MISSED, index_of
 from ..reads.inspecting import copies_of, look
-from ..reads.listing import ASIDE
+from ..reads.listing import ASIDE, inside
 from .healing import AfterOthers, Healing
 from .whereabouts import stands
 
@@ -87,7 +87,7 @@ async def has_name_from_a_person(healing: Healing, child: int, gfid: Gfid) -> bo
 
 
 async def _was_used_alone(healing: Healing, child: int) -> bool:
-    """Only then is the tree of a server searched: a program may have renamed the file there."""
+    """Has a program changed anything on this copy that another one lacks? That is rare, and worth a search."""
     afr, known = healing.afr, healing.run.used_alone
     if afr.copies.quorum.overlaps or not afr.has_only_our_bricks:
         return False
@@ -96,13 +96,20 @@ async def _was_used_alone(healing: Healing, child: int) -> bool:
     return known[child]
 
 
-async def spare_archived_bytes(healing: Healing, child: int, gfid: Gfid, others: Collection[int]) -> None:
-    """The `others` have another file at the name where this child has `gfid`. If they have moved the old one away, and
-    the child alone has written it, that write meant the name. It follows the file all the same, so what it overwrites
-    has to be kept beside."""
+async def spare_archived_bytes(healing: Healing, child: int, old: Iatt, others: Collection[int]) -> None:
+    """The `others` have another object at the name where this child has the `old` file or directory. If they have moved
+    that away, and the child alone has written it, that write meant the name. It follows the file all the same, so what
+    it overwrites has to be kept beside."""
+    todo = [old] if await _was_used_alone(healing, child) else []
+    while todo:
+        iatt = todo.pop()
+        if iatt.is_file:
+            await _have_kept_beside(healing, child, iatt.gfid, others)
+        todo += await inside(healing.child(child), healing.call, iatt.gfid) if iatt.is_dir else []
+
+
+async def _have_kept_beside(healing: Healing, child: int, gfid: Gfid, others: Collection[int]) -> None:
     afr = healing.afr
-    if afr.copies.quorum.overlaps or not afr.has_only_our_bricks:
-        return
     copies = copies_of(afr.copies.keys, await look(afr, healing.call, Loc(gfid)))
     for other in sorted(copies.keys() & others) if child in copies else ():
         if copies[child].record.pending[other][Kind.DATA] and not any(copies[other].record.incomplete):
