@@ -15,6 +15,7 @@ FOPS_ON_FILES = ("create", "open", "readv", "writev", "flush", "setattr", "fseta
 RELIES_ON: Mapping[str, Collection[str]] = {
     **dict.fromkeys(PASSING_BY, ("lookup",)),
     "takes_glances": ("lookup",),
+    "checks_free_paths": ("lookup", "create", "mknod", "relay"),
     "whole_files": FOPS_ON_FILES,
     "gives_back_fds": ("create", "open", "opendir", "relay"),
     "flush_only_unlocks": ("flush", "relay"),

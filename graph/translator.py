@@ -329,6 +329,12 @@ class Translator(Fops):
         handed on in the same way."""
         return ReadyReply([None] * len(paths))
 
+    @property
+    def checks_free_paths(self) -> bool:
+        """True if a file may be made without a look at its path (see the module `free_paths`). A translator that only
+        hands everything on does what its child does."""
+        return self._hands_all_on and len(self.children) == 1 and self.children[0].checks_free_paths
+
     def lookup_along(self, call: Call, way: Way) -> Awaitable[LookedUp]:
         """Look up the last place of a way. ESTALE: a directory on it has moved, or the copies of the node do not agree.
         Then the caller looks up one name after the other. Other errors are those of `lookup`."""

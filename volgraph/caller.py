@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 
+NO_XDATA: Xdata = {}
 FOPS_BEFORE_YIELD = 64
 SECONDS_BEFORE_YIELD = 500e-6
 
@@ -129,12 +130,9 @@ class Caller:
         """A random lock owner, different from every other."""
         return self.graph.seams.random.getrandbits(64).to_bytes(8, "big")
 
-    def making(self) -> Call:
+    def making(self, xdata: Xdata = NO_XDATA) -> Call:
         """The call of a fop that makes an object, or that may find one without a gfid: it has the gfid to be given."""
-        return self.call.with_xdata({"gfid-req": self.graph.seams.new_gfid()})
-
-    def asking(self, xdata: Xdata) -> Call:
-        return self.call.with_xdata(xdata)
+        return self.call.with_xdata({"gfid-req": self.graph.seams.new_gfid(), **xdata})
 
     async def wind(self, fop: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a fop of the top node and return its reply."""

@@ -15,8 +15,9 @@ from collections import deque
 from collections.abc import Sequence
 from typing import AnyStr
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Xdata, fail
 from volgraph.graph.errors import errno_of
+from volgraph.graph.free_paths import FREE_PATH_KEY
 from volgraph.graph.glances import NO_OBJECT, is_short
 from volgraph.graph.lazy_attrs import define, field
 
@@ -113,6 +114,8 @@ class Paths:
     _directories: dict[bytes, Gfid] = field(init=False, factory=lambda: {b"": ROOT_GFID})
     """The directory that was found last at a path below the root."""
     _glances: GatheredGlances = field(init=False)
+    _filling: Gfid | None = field(init=False, default=None)
+    """The directory in which a file was to be made last, if the name was free."""
 
     def __attrs_post_init__(self) -> None:
         self._glances = GatheredGlances(self.caller)
@@ -152,7 +155,20 @@ class Paths:
         if self.caller.owes_a_yield():
             await self.caller.yield_now()
         place = await self._asked(raw, follow) if self.caller.waits_for_others else self._told(raw, follow)
-        return place or await self._walk(raw, follow, file)
+        place = place or await self._walk(raw, follow, file)
+        if file:
+            self._filling = place.parent if place.iatt is None else None
+        return place
+
+    def likely_free(self, path: StrPath) -> tuple[Loc, Xdata] | None:
+        """Where a file can be made without a look, and the xdata with which the servers check that (see
+        `graph/free_paths.py`). None: the caller has to look. A guess that is wrong costs a round, so it is made only
+        in a directory that is being filled."""
+        question = self._question(as_bytes(path)) if self._filling is not None else None
+        if question is None or question[0] != self._filling or not self.caller.top.checks_free_paths:
+            return None
+        parent, below = question
+        return Loc(NULL_GFID, parent, below.rpartition(b"/")[2]), {FREE_PATH_KEY: below}
 
     async def _both(self, old: StrPath, new: StrPath) -> tuple[Place, Place]:
         """The places that two paths name. If a server has to be asked, both are looked for at the same time."""

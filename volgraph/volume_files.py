@@ -5,14 +5,15 @@ from __future__ import annotations
 import errno
 import os
 import stat as mode_bits
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Self
 from weakref import WeakSet
 
-from volgraph.graph import Fd, Gfid, Graph, Loc, fail
+from volgraph.graph import Fd, Gfid, Graph, Loc, Xdata, fail, is_outcome_unknown
 from volgraph.graph.whole_files import WHOLE_MAX, WholeFile
 
-from .caller import Caller
+from .caller import NO_XDATA, Caller
 from .errors import CLOSED, FORKED, OfOneProcess, StrPath, retry_stale
 from .files import File, Mode, Opening, octets
 from .paths import Place, as_bytes, wants_directory
@@ -93,12 +94,15 @@ class VolumeFiles(OfOneProcess, VolumeNames):
             await self._caller.yield_now()
         place = self._paths.at_once(path, follow)
         if place is None:
+            if mode.create and (free := self._paths.likely_free(path)):
+                with _unless_declined():
+                    return await self._create(path, mode, permissions, *free)
             if mode.exclusive and await self._paths.nameless(path):
                 raise fail(errno.EEXIST)
             place = await self._paths.place(path, follow=follow, file=mode.create)
         if place.iatt is None and mode.create:
             try:
-                return await self._create(path, place.loc, mode, permissions & 0o7777 & ~self._caller.umask)
+                return await self._create(path, mode, permissions, place.loc)
             except FileExistsError:
                 if mode.exclusive:
                     raise
@@ -132,12 +136,17 @@ class VolumeFiles(OfOneProcess, VolumeNames):
             return False
         if caller.owes_a_yield():
             await caller.yield_now()
-        place = self._paths.at_once(path, follow) or await self._paths.place(path, follow=follow, file=True)
+        place, mode = self._paths.at_once(path, follow), mode_bits.S_IFREG | mode
+        if place is None:
+            if free := self._paths.likely_free(path):
+                with _unless_declined():
+                    await caller.top.mknod(caller.making({**file.xdata, **xattrs, **free[1]}), free[0], mode, 0, 0)
+                    return True
+            place = await self._paths.place(path, follow=follow, file=True)
         if place.iatt is not None:
             return False
         try:
-            call = caller.asking({"gfid-req": caller.graph.seams.new_gfid(), **file.xdata, **xattrs})
-            await caller.top.mknod(call, place.loc, mode_bits.S_IFREG | mode, 0, 0)
+            await caller.top.mknod(caller.making({**file.xdata, **xattrs}), place.loc, mode, 0, 0)
         except OSError as error:
             if error.errno not in (errno.EEXIST, errno.EOPNOTSUPP):
                 raise
@@ -159,9 +168,10 @@ class VolumeFiles(OfOneProcess, VolumeNames):
         async with await self._open_there(path, place, READ) as file:
             return await file.read()
 
-    async def _create(self, path: StrPath, loc: Loc, mode: Mode, permissions: int) -> File:
+    async def _create(self, path: StrPath, mode: Mode, permissions: int, loc: Loc, xdata: Xdata = NO_XDATA) -> File:
         caller, fd = self._caller, Fd(flags=mode.flags)
-        making, flags = caller.making(), fd.flags | os.O_CREAT | os.O_EXCL
+        making, flags = caller.making(xdata), fd.flags | os.O_CREAT | os.O_EXCL
+        permissions &= 0o7777 & ~caller.umask
         made = await caller.wind_open(fd, caller.top.create, making, loc, flags, permissions, caller.umask, fd)
         fd.gfid = made.iatt.gfid
         return self._file(path, fd, mode)
@@ -213,6 +223,17 @@ class VolumeFiles(OfOneProcess, VolumeNames):
             self.close()
             self._caller.end(CLOSED)
             await leave(self)
+
+
+@contextmanager
+def _unless_declined() -> Iterator[None]:
+    """Around a call that makes a file without a look. If it has made none, the caller goes on behind the block: only
+    the look tells whether the error is the right one. A full disk can still open the file that has the name."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno != errno.EOPNOTSUPP and is_outcome_unknown(error):
+            raise
 
 
 _callers: WeakSet[Caller] = WeakSet()

@@ -561,6 +561,10 @@ class Client(Translator):
     def takes_glances(self) -> bool:
         return self._ready is not None and self._ready.limits.glances
 
+    @property
+    def checks_free_paths(self) -> bool:
+        return self._ready is not None and self._ready.limits.free_paths
+
     def glances(self, call: Call, paths: Paths) -> Awaitable[Seen]:
         if self._ready is None or not self._ready.limits.glances:
             return Translator.glances(self, call, paths)

@@ -1,17 +1,19 @@
-"""One `glances` message at the server."""
+"""What stands at paths, at the server: for a `glances` message, and before a file is made."""
 
 from __future__ import annotations
 
+import errno
 import logging
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from volgraph.graph import Buffer, Call, ProtocolError, ReadyReply, Translator, children_first
+from volgraph.graph import Buffer, Call, Loc, ProtocolError, ReadyReply, Translator, children_first, fail
 from volgraph.graph.faults import fault_in_words
-from volgraph.graph.glances import Paths, Seen
+from volgraph.graph.free_paths import FREE_PATH_KEY
+from volgraph.graph.glances import NO_OBJECT, Paths, Seen
 
 from .wire import rpc
-from .wire.glances import encode_seen, read_paths
+from .wire.glances import encode_seen, is_path, read_paths
 from .wire.rpc import Accept, CallHeader
 from .wire.xdr import Reader
 
@@ -46,6 +48,16 @@ def serve_glances(serving: Owner, header: CallHeader, reader: Reader) -> None:
     call.xdata = xdata
     body = encode_seen(_seen(serving, call, paths))
     serving.send((rpc.reply(header.xid, len(body)), body))
+
+
+def require_free_path(serving: Owner, call: Call, loc: Loc) -> None:
+    """See `graph/free_paths.py`. The call loses the key. EOPNOTSUPP."""
+    call.xdata = xdata = dict(call.xdata or {})
+    path = xdata.pop(FREE_PATH_KEY)
+    if not isinstance(path, bytes) or not is_path(path) or path.rpartition(b"/")[2] != loc.name:
+        raise ProtocolError("a path that does not lead to the new name")
+    if _seen(serving, call.with_xdata(None), [(loc.parent, path)])[0] is not NO_OBJECT:
+        raise fail(errno.EOPNOTSUPP, FREE_PATH_KEY)
 
 
 def _seen(serving: Owner, call: Call, paths: Paths) -> Seen:

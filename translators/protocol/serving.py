@@ -26,6 +26,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.errors import errno_of
 from volgraph.graph.faults import fault_in_words
+from volgraph.graph.free_paths import FREE_PATH_KEY
 from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.peers import Peer
 from volgraph.graph.tasks import Tasks
@@ -38,7 +39,7 @@ from .opened import REOPENING
 from .served_chain import ServedChain
 from .served_fds import ServedFds
 from .served_files import make_file
-from .served_glances import answers_glances, serve_glances
+from .served_glances import answers_glances, require_free_path, serve_glances
 from .served_status import attached, tell_status
 from .served_ways import served_along
 from .told_changes import ToldChanges
@@ -159,6 +160,8 @@ class Serving:
             self.names.rename_request(call, args, procedure.locks)
         if procedure.asks_for_bytes:
             args[1] = min(args[1], self.reply_bytes_max)
+        if call.xdata and FREE_PATH_KEY in call.xdata and procedure.fop in ("create", "mknod"):
+            require_free_path(self, call, args[0])
         if procedure.opens:
             self.fds.check_room()
             flags = args[1] if len(args) > 1 else 0

@@ -265,6 +265,7 @@ class Session:
             glances=self.serving.answers_glances,
             flush_only_unlocks=volume.flush_only_unlocks,
             refuses_others=volume.refuses_others,
+            free_paths=self.serving.answers_glances,
         )
         answer = {
             "ERROR": "Success",

@@ -42,9 +42,11 @@ from volgraph.graph import (
     Written,
     XattropKind,
     Xattrs,
+    fail,
 )
 from volgraph.graph.answers import answers_of, replies_at_once
 from volgraph.graph.errors import CopiesDiffer
+from volgraph.graph.free_paths import FREE_PATH_KEY
 from volgraph.graph.keys import SUSPECT_KEY
 from volgraph.graph.missed import MISSED_KEY, expecting
 from volgraph.graph.ways import Way
@@ -59,11 +61,12 @@ from .locks.open_files import NOT_FOR_CHILDREN, Missing, OpenFd
 from .on_record import record_of_another
 from .own_keys import hide_own, refuse_hidden, refuse_own, without_own
 from .reads.along_a_way import lookup_along
-from .reads.glances import glances, takes_glances
+from .reads.glances import glances, is_plain, takes_glances
 from .reads.glancing import glance
 from .reads.inspecting import nothing_is_marked
 from .reads.joined_listing import Ask, Compare, JoinedListing
 from .reads.listed_copies import compare_listed
+from .reads.listing import GLUSTERFS_OWN
 from .reads.lookup import lookup, object_at
 from .reads.reading import read
 
@@ -103,6 +106,10 @@ class Afr(Assembly):
     @property
     def takes_glances(self) -> bool:
         return takes_glances(self)
+
+    @property
+    def checks_free_paths(self) -> bool:
+        return all(child.checks_free_paths for child in self.children) and is_plain(self)
 
     async def lookup_along(self, call: Call, way: Way) -> LookedUp:
         return await lookup_along(self, call, way)
@@ -146,6 +153,8 @@ class Afr(Assembly):
 
     def _placing(self, call: Call, name: bytes) -> Call:
         """The call that makes a file of this name. Every copy of it says from the start which ones hold no bytes."""
+        if name.startswith(GLUSTERFS_OWN) and call.asked(FREE_PATH_KEY) is not None:
+            raise fail(errno.EOPNOTSUPP, name)  # a lookup refuses this name, and servers do not
         if self.wanted_copies.everywhere:
             return call
         stand_ins = self.wanted_copies.stand_ins(name, self.copies.up)

@@ -44,6 +44,11 @@ def read_paths(reader: Reader) -> tuple[Xdata | None, Paths]:
     return xdata, [(Gfid(parents[at * GFID_BYTES : (at + 1) * GFID_BYTES]), path) for at, path in enumerate(names)]
 
 
+def is_path(path: bytes) -> bool:
+    """Is this one path that `read_paths` would take?"""
+    return 0 not in path and is_short(path) and not NO_NAME.search(b"\0%b\0" % path)
+
+
 def encode_seen(seen: Seen) -> bytes:
     return b"".join([FREE if iatt is NO_OBJECT else iatts.pack(iatt) for iatt in seen])
 

@@ -60,6 +60,7 @@ RECORD_BYTES_KEY, OPEN_FDS_KEY = "volgraph-record-size-max", "volgraph-open-fds-
 CHAIN_KEY, WAYS_KEY, BRIEF_KEY = "volgraph-chain", "volgraph-ways", "volgraph-brief"
 CONTENTS_KEY, GLANCES_KEY = "volgraph-contents", "volgraph-glances"
 FLUSH_KEY, REFUSES_KEY = "volgraph-flush-only-unlocks", "volgraph-refuses-others"
+FREE_KEY = "volgraph-free-paths"
 LATER_CLIENT_KEY = "volgraph-knows-copies"
 """Sent by clients that tell good copies from replaced and half-filled ones, as those of the first release do not."""
 
@@ -168,6 +169,8 @@ class Limits:
     """See `Translator.flush_only_unlocks`."""
     refuses_others: bool = False
     """See `Translator.refuses_others`."""
+    free_paths: bool = False
+    """The server checks the path of a new file (see `graph/free_paths.py`)."""
     first_release: bool = False
     """The server is volgraph's first. It tells no limits, and unlike GlusterFS no `transport-ptr`."""
 
@@ -187,12 +190,13 @@ class Limits:
             GLANCES_KEY: int(self.glances),
             FLUSH_KEY: int(self.flush_only_unlocks),
             REFUSES_KEY: int(self.refuses_others),
+            FREE_KEY: int(self.free_paths),
         }
 
     @classmethod
     def from_options(cls, answered: Mapping[str, bytes]) -> Limits:
         record_bytes, open_fds = (_number(dicts.old_text(answered, key)) for key in (RECORD_BYTES_KEY, OPEN_FDS_KEY))
-        extensions = (CHAIN_KEY, WAYS_KEY, BRIEF_KEY, CONTENTS_KEY, GLANCES_KEY, FLUSH_KEY, REFUSES_KEY)
+        extensions = (CHAIN_KEY, WAYS_KEY, BRIEF_KEY, CONTENTS_KEY, GLANCES_KEY, FLUSH_KEY, REFUSES_KEY, FREE_KEY)
         knows = (dicts.old_text(answered, key) == "1" for key in extensions)
         is_ours = "transport-ptr" not in answered and _is_uuid(dicts.old_text(answered, "process-uuid") or "")
         return attrs.evolve(cls(record_bytes, open_fds, *knows), first_release=is_ours and record_bytes == NO_LIMIT)

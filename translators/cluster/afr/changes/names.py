@@ -31,10 +31,12 @@ from volgraph.graph import (
     Renamed,
     ReplyFuture,
     Translator,
+    fail,
     is_outcome_unknown,
     outcome_unknown,
 )
 from volgraph.graph.answers import answers_of, replies_at_once
+from volgraph.graph.free_paths import FREE_PATH_KEY
 from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import (
     MOVED,
@@ -72,6 +74,8 @@ M = TypeVar("M", Made, Renamed)
 P = ParamSpec("P")
 
 MAKERS = (Translator.create, Translator.mknod, Translator.mkdir, Translator.symlink)
+MAY_BE_DECLINED = frozenset((CONTENTS_KEY, FREE_PATH_KEY))
+"""The shortcuts with which a file is made."""
 GONE = b""
 """The entry name under which bricks report the object that a change removed or replaced (`volgraph.stood`)."""
 
@@ -128,6 +132,9 @@ class NameChange(Change[R]):
             self.let_go()
 
     def done_at_once(self) -> bool:
+        if self.call.asked(FREE_PATH_KEY) and len(self.transaction.live) < len(self.transaction.afr.children):
+            self.error = fail(errno.EOPNOTSUPP, FREE_PATH_KEY)  # a copy lacks the directory, and a look finds out why
+            return True
         done = Change.done_at_once(self)
         if self.begin_newborn is not None and (gfid := self.call.asked("gfid-req")) is not None:
             self.begin_newborn(Gfid(gfid))
@@ -152,13 +159,14 @@ class NameChange(Change[R]):
         return (yield from super().done_behind(outcomes, behind))
 
     def _judge(self, outcomes: Outcomes) -> Phases[None]:
-        if self.fop is Translator.mknod and self.call.asked(CONTENTS_KEY) is not None:
-            yield from self._whole_everywhere_or_nowhere(outcomes)
+        if self.makes_object and not MAY_BE_DECLINED.isdisjoint(self.call.xdata or ()):
+            yield from self._everywhere_or_nowhere(outcomes)
         yield from super()._judge(outcomes)
 
-    def _whole_everywhere_or_nowhere(self, outcomes: Outcomes) -> Phases[None]:
-        """A healthy disk may be unable to make a file with its contents, as its folder passes on a group. Then the file
-        is taken back on the others, and the caller makes it in the usual way. Else it would have too few copies."""
+    def _everywhere_or_nowhere(self, outcomes: Outcomes) -> Phases[None]:
+        """A healthy copy may decline a shortcut: it cannot make a file with its contents, as its folder passes on a
+        group; or the path is not free there. Then the file is taken back on the others, and the caller goes the usual
+        way. Else the file would have too few copies, or would take the name of another one."""
         refusal = next((each.error for each in outcomes.values() if each.errno == errno.EOPNOTSUPP), None)
         made = [child for child, outcome in outcomes.items() if outcome.ok]
         if refusal is None or not made:

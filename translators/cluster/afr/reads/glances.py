@@ -13,10 +13,10 @@ from .listing import GLUSTERFS_OWN
 
 
 def takes_glances(afr: ReplicaSet) -> bool:
-    return all(child.takes_glances for child in afr.children) and _is_plain(afr)
+    return all(child.takes_glances for child in afr.children) and is_plain(afr)
 
 
-def _is_plain(afr: ReplicaSet) -> bool:
+def is_plain(afr: ReplicaSet) -> bool:
     """Does every copy take part, while a lookup would have nothing to consider but their answers?"""
     if len(afr.copies.up) < len(afr.children) or afr.suspects.children or afr.copies.keys.arbiters:
         return False
@@ -30,7 +30,7 @@ async def glances(afr: ReplicaSet, call: Call, paths: Paths) -> Seen:
 
     The marks of the directories do not matter. Whichever copy is good there, it has said the same as the others.
     """
-    if not _is_plain(afr):
+    if not is_plain(afr):
         return [None] * len(paths)
     copies = afr.copies
     generation, moment, everyone = copies.generation, copies.moment, frozenset(copies.up)
