@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from .errors import fail, with_errno
-from .futures import ReadyReply, ReplyFuture
+from .futures import ReadyReply, ReplyFuture, all_settled
 from .lazy_attrs import define
 from .tasks import started
 from .translator import Translator
@@ -107,13 +107,10 @@ class Answers(Generic[R]):
         missing: list[tuple[Outcome[R], ReplyFuture[R]]] = []
         for outcome, answer in on_the_way:
             future = outcome.child.tasks.coming(answer)
-            if not future.settled:
+            if future.settled:
+                self._take(outcome, future)
+            else:
                 missing.append((outcome, future))
-                continue
-            try:
-                outcome.value = future.result()
-            except Exception as error:
-                self._failed(outcome, error)
         self._on_the_way += missing
         return missing
 
@@ -130,14 +127,27 @@ class Answers(Generic[R]):
         """
         while self._on_the_way:
             outcome, answer = self._on_the_way[0]
-            try:
-                outcome.value = await answer
-            except Exception as error:
-                self._failed(outcome, error)
+            if not isinstance(answer, ReplyFuture):
+                try:
+                    outcome.value = await answer
+                except Exception as error:
+                    self._failed(outcome, error)
+            elif answer.settled:
+                self._take(outcome, answer)
+            else:  # a task that woke for each child would pass through all its coroutines each time
+                await all_settled([each for _, each in self._on_the_way if isinstance(each, ReplyFuture)])
+                continue
             del self._on_the_way[0]
         if self._bug is not None:
             raise self._bug
         return self.outcomes
+
+    def _take(self, outcome: Outcome[R], future: ReplyFuture[R]) -> None:
+        """An error is not raised here: its traceback would refer to the outcome, and only the collector frees both."""
+        if isinstance(error := future.error, Exception):
+            self._failed(outcome, error)
+        else:
+            outcome.value = future.result()
 
     def _failed(self, outcome: Outcome[R], error: Exception) -> None:
         self.flawless = False

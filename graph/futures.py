@@ -85,6 +85,11 @@ class ReplyFuture(Awaited, Generic[R]):
         else:
             self._wakers.append(callback)
 
+    @property
+    def error(self) -> BaseException | None:
+        """What the future was rejected with."""
+        return self._error
+
     def result(self) -> R:
         """The reply of a settled future; raises the error that it was rejected with."""
         if self._error is not None:
@@ -108,6 +113,22 @@ class ReplyFuture(Awaited, Generic[R]):
         if self._error is not None:
             raise self._error
         return self._value  # type: ignore[return-value]
+
+
+def all_settled(futures: list[ReplyFuture[Any]]) -> ReplyFuture[None]:
+    """A future that is resolved when all of these are settled. The list is used up."""
+    done: ReplyFuture[None] = ReplyFuture()
+    _follow(futures, done)
+    return done
+
+
+def _follow(futures: list[ReplyFuture[Any]], done: ReplyFuture[None]) -> None:
+    while futures:
+        future = futures.pop()
+        if not future.settled:
+            future.when_settled(partial(_follow, futures, done))
+            return
+    done.resolve(None)
 
 
 def _wake(future: asyncio.Future[None]) -> None:

@@ -156,7 +156,7 @@ class Calls:
             value = pending.decode(reader)
         except OSError as error:
             error.filename = self._owner.name
-            pending.reject(error)
+            pending.reject(error.with_traceback(None))  # it would refer to the call, which refers to the error
         except ProtocolError:
             self._calls[xid] = pending  # the connection ends now, and this call with it
             raise
