@@ -24,12 +24,12 @@ class MoveWatch:
             opened.callback(os.close, self._events)
             mounts = os.open("/proc/self/mountinfo", os.O_RDONLY)
             opened.callback(os.close, mounts)
+            both = opened.enter_context(select.epoll())  # unlike poll(2), it asks no file while there are no news
+            both.register(self._events, select.EPOLLIN)
+            both.register(mounts, select.EPOLLPRI)
             self.close = opened.pop_all().close
-        both = select.poll()
-        both.register(self._events, select.POLLIN)
-        both.register(mounts, select.POLLPRI)
         self.news = both.poll
-        """`news(0)` is empty if nothing has happened. After any other answer, `clear` the watch."""
+        """`news(0, 2)` is empty if nothing has happened. After any other answer, `clear` the watch."""
         self.watched: set[int] = set()
 
     def add(self, fd: int, levels: int) -> None:

@@ -43,7 +43,7 @@ class WatchedPaths:
         known = self._known.get(directory)
         if known is None or known[0] != path or self._watch is None:
             return None
-        if self._watch.news(0):
+        if self._watch.news(0, 2):
             self._begin_anew(self._watch)
             return None
         return known[1]
@@ -63,7 +63,7 @@ class WatchedPaths:
             if may_hang(disk, os.fsdecode(root)):  # this kernel does not hear what other machines move
                 return
             self._watch = MoveWatch()
-        if len(self._watch.watched) >= WATCHED_MAX or self._watch.news(0):
+        if len(self._watch.watched) >= WATCHED_MAX or self._watch.news(0, 2):
             self._begin_anew(self._watch)
         self._watch.add(fd, whole.count(b"/"))
         is_uncovered = os.path.samestat(disk.stat(path, dir_fd=self.root_fd, follow_symlinks=False), disk.fstat(fd))
