@@ -211,6 +211,36 @@ async def test_a_file_behind_a_link_file_is_looked_up_once_to_be_removed() -> No
         assert bench.on(new) == {}
 
 
+async def test_a_file_that_was_just_found_is_looked_for_only_on_the_other_children_to_be_removed() -> None:
+    async with distributed() as bench:
+        name = next(await bench.names_for(1))
+        await bench.write(name, b"")
+        loc = Loc((await bench.find(name)).gfid, ROOT_GFID, name.encode())
+
+        bench.plan.seen.clear()
+        await bench.top.unlink(bench.call, loc)
+        assert bench.plan.seen == [("c0", "lookup"), ("c2", "lookup"), ("c1", "unlink")]
+        assert await error_of(bench.top.unlink(bench.call, loc)) == errno.ENOENT
+
+
+@pytest.mark.parametrize("since", ["a file of another child", "a directory"])
+async def test_an_unlink_acts_on_what_has_the_name_now(since: str) -> None:
+    async with distributed() as bench, distributed(disks=bench.disks) as other:
+        name, elsewhere = next(await bench.names_for(1)), next(await bench.names_for(0))
+        await bench.write(name, b"seen")
+        loc = Loc((await bench.find(name)).gfid, ROOT_GFID, name.encode())
+        await other.rename(name, "moved")
+        if since == "a directory":
+            await other.mkdir(name)
+        else:
+            await other.write(elsewhere, b"")
+            await other.rename(elsewhere, name)
+
+        assert await error_of(bench.top.unlink(bench.call, loc)) == (errno.EISDIR if since == "a directory" else None)
+        assert await other.tree() == {"moved": b"seen", **({name: None} if since == "a directory" else {})}
+        assert not breaches(bench.disks)
+
+
 class Liar(Translator):
     """Lists one link file without end, and answers marks of an impossible length."""
 

@@ -58,6 +58,23 @@ async def _part(child: Translator, call: Call, fd: Fd, size: int, offset: int) -
         return await child.readdir(call, fd, size, offset)
 
 
+async def _doubles(coming: Collection[ReplyFuture[Entries]]) -> set[bytes] | None:
+    """The names that several children have. Only for these does it matter where they are hashed to, and hashing takes a
+    tenth of the time of a listing. None unless each child has told all its names."""
+    met, doubles = set[bytes](), set[bytes]()
+    for answer in coming:
+        try:
+            reply = await answer
+        except OSError:
+            return None
+        if not reply.end:
+            return None
+        names = {entry.name for entry in reply.entries}
+        doubles |= names & met
+        met |= names
+    return doubles if coming else None
+
+
 class Listing:
     """One open directory. The offset behind an entry is its number, as each child has offsets of its own."""
 
@@ -98,6 +115,7 @@ class Listing:
             return Entries([], end=True)
         self._go_back(offset)
         layout = await layout_of(self.children, fd.gfid)
+        doubles = await _doubles(coming.values())
         child, behind = self._behind[offset]
         entries: list[Entry] = []
         room = size
@@ -114,12 +132,13 @@ class Listing:
                 return Entries(entries)
             if reply.entries and reply.entries[-1].offset == behind:
                 raise fail(errno.EIO, f"{self.on[child].name}: a listing that does not go on")
-            hashes = self.children.hashes_of([entry.name for entry in reply.entries if entry.kind != DIRECTORY])
+            files = [entry.name for entry in reply.entries if entry.kind != DIRECTORY]
+            hashes = self.children.hashes_of(files if doubles is None else doubles.intersection(files))
             for entry in reply.entries:
                 behind = entry.offset
                 if (shown := self._shown_as(entry, plus)) is None:
                     continue
-                if entry.kind != DIRECTORY and self._belongs_elsewhere(layout, hashes[entry.name], self.on[child]):
+                if entry.name in hashes and self._belongs_elsewhere(layout, hashes[entry.name], self.on[child]):
                     self._elsewhere.setdefault(entry.name, shown)
                     continue
                 self._number(shown, child, behind)

@@ -13,7 +13,7 @@ from .children import MDS_KEY, Children, by_system
 from .copies import ABSENT
 from .directories import look, read_layout
 from .emptiness import links_in_empty
-from .finding import Found, find, find_or_none, hashed_child
+from .finding import Found, Search, find, find_or_none, hashed_child
 from .layouts import LAYOUT_KEY, MADE
 from .linking import remove_link, with_link
 from .locking import locked, name_locks
@@ -185,8 +185,14 @@ async def link(children: Children, call: Call, old: Loc, new: Loc) -> Made:
 
 
 async def unlink(children: Children, call: Call, loc: Loc, xflags: int) -> Removed:
-    if not await _has_link_file(children, loc):
-        found = await find(children, call.with_xdata(None), loc, everywhere=True)
+    place = _last_place(children, loc)
+    if place is None or place is await hashed_child(children, loc.parent, loc.name):
+        search = Search(children, call.with_xdata(None), loc)
+        if place is not None:  # its own unlink tells whether it still has the file
+            await search.ask(child for child in children.all if child is not place)
+            if search.all_lack_it and not children.away:
+                return await place.unlink(call, loc, xflags)
+        found = await find(children, call.with_xdata(None), loc, everywhere=True, answers=search.answers)
         if found.place is None:
             raise fail(errno.EISDIR, os.fsdecode(loc.name))
         if not found.others and not found.hidden:
@@ -202,13 +208,11 @@ async def unlink(children: Children, call: Call, loc: Loc, xflags: int) -> Remov
     return removed
 
 
-async def _has_link_file(children: Children, loc: Loc) -> bool:
-    """Was the file last seen on another child than its name is hashed to? Then its name has to be locked anyway, and is
-    looked up only under the lock."""
+def _last_place(children: Children, loc: Loc) -> Translator | None:
+    """The child on which the file was last seen. If its name is hashed to another one, there is a link file. Then the
+    name has to be locked anyway, and is looked up only under the lock."""
     known = children.known.known(loc.gfid)
-    if known is None or known.place is None or children.away:
-        return False
-    return await hashed_child(children, loc.parent, loc.name) is not known.place
+    return None if known is None or children.away else known.place
 
 
 async def remove_hidden(call: Call, found: Found, loc: Loc) -> None:
