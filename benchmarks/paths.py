@@ -17,6 +17,7 @@ import attrs
 import volgraph
 from benchmarks import afr, gfapi_turn
 from benchmarks.measure import Scale, Series
+from benchmarks.messages import Messages
 from benchmarks.names import in_memory
 from benchmarks.stacks import BLOCK, PIECE
 from benchmarks.tables import Row, Table, at_most
@@ -28,6 +29,8 @@ from tests.interop.volfiles import replicate_volfile
 from volgraph.translators import Afr, Client
 
 TURNS = 5
+FINE_TURNS = 15
+"""For tables whose rows come close to their bounds: with five turns a ratio moves by a tenth from run to run."""
 PEER = "GlusterFS's replicate"
 FOLDER = gfapi_turn.FOLDER
 DEEP = "/1/2/3/4/5/6"
@@ -52,6 +55,7 @@ DEPTH_BOUND = 1.2
 """How much longer a stat six folders deep may take than one in the root."""
 
 Turn = dict[str, tuple[float, float]]
+Step = Callable[[int], Awaitable[object]]
 
 
 @attrs.define
@@ -79,7 +83,7 @@ async def paths(scale: Scale) -> Table:
         async with volgraph.open(afr.mirror(here / "ours")) as vol:
             await vol.makedirs(DEEP)
             ours = Contender(by_volume(vol))
-            await by_turns(scale, ours, peer)
+            await by_turns(scale, ours, peer, FINE_TURNS)
     rows = rows_of(LOCAL_BOUNDS, "", ours, peer, missing)
     rows.append(
         at_most(DEPTH_BOUND, "wall", "stat, six folders deep", ours.found["deep"], "in the root", ours.found["top"])
@@ -108,7 +112,7 @@ async def served_paths(scale: Scale) -> Table:
             peer = volfile and Contender(theirs(volfile, here / "gfapi.log", callers))
             async with volgraph.open(served_mirror(remotes, eager)) as vol:
                 ours = Contender(by_volume(vol, callers))
-                await by_turns(scale.fewer(4), ours, peer)
+                await by_turns(scale.fewer(4), ours, peer, FINE_TURNS)
             rows += rows_of(bounds, how, ours, peer, missing)
     about = "the same over two served bricks, against GlusterFS's over two glusterfsd (wall time)"
     return Table("served paths", about, "wall", rows)
@@ -143,12 +147,19 @@ async def cluster_paths(scale: Scale) -> Table:
                 ours = Contender(turn if spec == volume.url else then_unlocked(vol, turn))
                 await by_turns(scale.fewer(4), ours, peer)
             rows += rows_of(bounds, how, ours, peer, "")
+        for key, callers in (("unlink", 1), ("create", CALLERS)):
+            peer = Contender(theirs(volfile, here / "gfapi.log", callers))
+            async with volgraph.open(volume.url) as vol:
+                ours = Contender(by_volume(vol, callers, {key: getattr(await Messages.of(vol), key)}))
+                await by_turns(scale.fewer(4), ours, peer)
+            name = WORDS[key] + f", {callers} callers" * (callers > 1)
+            rows.append(Row(f"{name}: its messages alone", ours.found[key], PEER, peer.found[key]))
     return Table("cluster paths", about, "wall", rows)
 
 
-async def by_turns(scale: Scale, ours: Contender, peer: Contender | None) -> None:
+async def by_turns(scale: Scale, ours: Contender, peer: Contender | None, turns: int = TURNS) -> None:
     contenders = [ours, *([peer] if peer else [])]
-    for number in range(min(scale.turns, TURNS)):
+    for number in range(min(scale.turns, turns)):
         for contender in contenders if number % 2 == 0 else reversed(contenders):
             await contender.take_turn(scale.fewer(10).calls)
 
@@ -167,17 +178,22 @@ def rows_of(bounds: dict[str, float], how: str, ours: Contender, peer: Contender
 # --- who is measured -------------------------------------------------------------------------------------------------
 
 
-def by_volume(vol: volgraph.Volume, callers: int = 1) -> Callable[[int], Awaitable[Turn]]:
+def by_volume(
+    vol: volgraph.Volume, callers: int = 1, instead: dict[str, Step] | None = None
+) -> Callable[[int], Awaitable[Turn]]:
+    """`instead`: steps that are not taken by the volume."""
+
     async def make(number: int) -> None:
         async with vol.open(f"{FOLDER}/file-{number}", "xb") as file:
             await file.write(BLOCK)
 
-    steps: dict[str, Callable[[int], Awaitable[object]]] = {
+    steps: dict[str, Step] = {
         "create": make,
         "stat": lambda number: vol.stat(f"{FOLDER}/file-{number}"),
         "read": lambda number: vol.read_bytes(f"{FOLDER}/file-{number}"),
         "rename": lambda number: vol.rename(f"{FOLDER}/file-{number}", f"{FOLDER}/moved-{number}"),
         "unlink": lambda number: vol.unlink(f"{FOLDER}/moved-{number}"),
+        **(instead or {}),
     }
 
     async def turn(files: int) -> Turn:
@@ -214,7 +230,7 @@ def then_unlocked(vol: volgraph.Volume, turn: Callable[[int], Awaitable[Turn]]) 
     return unlocking
 
 
-async def timed(step: Callable[[int], Awaitable[object]], count: int, callers: int) -> tuple[float, float]:
+async def timed(step: Step, count: int, callers: int) -> tuple[float, float]:
     """Seconds per call, by the wall clock and in CPU time."""
 
     async def work(first: int) -> None:

@@ -243,7 +243,7 @@ def test_beside_a_real_glusterfs_every_row_has_its_peer(tmp_path: Path) -> None:
 
 
 @pytest.mark.interop
-@pytest.mark.parametrize(("table", "count"), [("cluster paths", 9), ("cluster listings", 2)])
+@pytest.mark.parametrize(("table", "count"), [("cluster paths", 11), ("cluster listings", 2)])
 def test_a_volume_of_a_cluster_is_measured_by_both(tmp_path: Path, table: str, count: int) -> None:
     _, tables = benchmarks(tmp_path, "--only", table)
 
