@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
+import types
 
 import anyio
 import anyio.lowlevel
@@ -19,6 +21,7 @@ from volgraph.graph import (
     Graph,
     Loc,
     ReadyReply,
+    ReplyFuture,
     Translator,
     fail,
     fan_out,
@@ -135,3 +138,38 @@ async def test_an_answer_on_its_way_wakes_all_who_wait_and_keeps_its_first_value
         leaf.later.resolve(attributes(4))
 
     assert got == [3, 3]
+
+
+@attrs.define(eq=False)
+class Late(Translator):
+    """Answers a stat when the test says so."""
+
+    answer: ReplyFuture[Attributes] = attrs.field(factory=ReplyFuture)
+
+    def stat(self, call: Call, loc: Loc) -> ReplyFuture[Attributes]:
+        return self.answer
+
+
+@pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0), (1, 2, 0)])
+async def test_a_task_that_waits_for_several_children_wakes_once(order: tuple[int, ...]) -> None:
+    children = [Late(f"late{number}", (Leaf(f"leaf{number}"),)) for number in range(3)]
+    waits = []
+
+    @types.coroutine
+    def counted(work):
+        with contextlib.suppress(StopIteration):
+            news = None
+            while True:
+                waits.append(work.send(news))
+                news = yield waits[-1]
+
+    async def wait() -> None:
+        await counted(answers.all())
+
+    async with Graph(Both("top", children)), anyio.create_task_group() as group:
+        answers = wind(children, Translator.stat, Call(), ROOT_LOC)
+        group.start_soon(wait)
+        for number in order:
+            await anyio.wait_all_tasks_blocked()
+            children[number].answer.reject(fail(number + 1))
+    assert ([outcome.errno for outcome in answers.outcomes], len(waits)) == ([1, 2, 3], 1)
