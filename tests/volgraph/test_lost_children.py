@@ -96,6 +96,38 @@ async def test_an_open_file_goes_on_after_all_disks_were_away(tmp_path: Path) ->
     assert [(tmp_path / name / "f").read_bytes() for name in "ab"] == [b"12", b"12"]
 
 
+@pytest.mark.parametrize("written", [True, False])
+async def test_a_program_that_has_read_the_newer_disk_does_not_go_on_with_the_older_one(tmp_path, written) -> None:
+    """An earlier program has made the changes that the older disk misses."""
+
+    def disks() -> list[Posix]:
+        return [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
+
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    async with volgraph.open(Afr("mirror", earlier := disks())) as vol:
+        await vol.write_bytes("/f", b"first")
+        await vol.fsync("/")
+        await lose(earlier[1])
+        if written:
+            await vol.write_bytes("/f", b"second")
+    a, b = disks()
+    async with volgraph.open(Afr("mirror", [a, b])) as vol:
+        seen = await vol.read_bytes("/f")
+        await anyio.wait_all_tasks_blocked()
+        await lose(a)
+        bring_back(b)
+        await anyio.sleep(health.LOOK_SECONDS)
+        if written:
+            with pytest.raises(OSError, match="b misses changes that a has: bring that back"):
+                await vol.read_bytes("/f")
+            bring_back(a)
+            await anyio.sleep(health.LOOK_SECONDS)
+            assert (await vol.heal()).clean
+            await lose(a)
+        assert await vol.read_bytes("/f") == seen == (b"second" if written else b"first")
+
+
 async def test_a_heal_of_a_mirror_that_is_down_fails_and_names_the_copy_to_bring_back(tmp_path: Path) -> None:
     a, b = disks = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
     for name in "ab":

@@ -35,7 +35,13 @@ from .children.forgetting import require_forgettable, take_out
 from .children.healed_by_others import watch
 from .children.known_children import KnownChildren
 from .children.laggards import Laggards
-from .children.left_behind import behind_beside_conflicts, blame_each_other, left_behind
+from .children.left_behind import (
+    behind_beside_conflicts,
+    blame_each_other,
+    left_behind,
+    may_blame_unseen_copy,
+    remember_blamed_copy,
+)
 from .children.milestones import Milestones
 from .children.new_copies import require_known_to_none
 from .children.suspects import Suspects
@@ -207,6 +213,8 @@ class Assembly(ReplicaSet):
                     self.known.filling.notes.append(self.tasks.start(self._note_behind(child, have_it)))
             if blame_each_other(self, self.known.blaming) and not self.known.filling.marks:
                 self.known.filling.notes.append(self.tasks.start(self._note_both_behind()))
+            if self.self_heal_daemon and not self.graph.brief and may_blame_unseen_copy(self, self.known.blaming):
+                self.tasks.start_daemon(remember_blamed_copy(self))
             for child in sorted(self.known.milestones.gone_back & self.known.kept_out):
                 self.known.filling.note_older(child, self.known.milestones.witnesses(child))
 

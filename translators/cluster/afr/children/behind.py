@@ -7,6 +7,8 @@ would make a conflict.
 So the program itself remembers, until the copy is healed, who has what it missed. Without one of these the copy takes
 no part. Where any two quorums share a copy, no such memory is needed. Another program may heal the copy, too: see
 `healed_by_others`. Until this one knows, `status` says so: see `doing_without`.
+
+A program that starts with one of two local disks also remembers what it finds on record there: see `left_behind`.
 """
 
 from __future__ import annotations

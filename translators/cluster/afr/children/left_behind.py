@@ -13,7 +13,7 @@ count: no heal ends it, and it must not keep the other files from being used.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from typing import TypeAlias
 
 from volgraph.graph import Gfid, Loc, children_first
@@ -22,7 +22,7 @@ from volgraph.graph.missed import LACKED
 
 from ..changelog import Kind
 from ..healing.healing import lacking
-from ..healing.waiting import LOOKED_AT_MAX, is_conflict
+from ..healing.waiting import LOOKED_AT_MAX, is_conflict, marked_copies
 from ..on_record import first_missed
 from ..reads.inspecting import copies_of, look
 from ..reads.lookup import lookup
@@ -52,6 +52,25 @@ def blame_each_other(afr: ReplicaSet, blaming: Blaming) -> bool:
     """Two copies are both here, and may both be behind."""
     up = afr.copies.up
     return len(afr.copies.names) == len(up) == 2 and all(map(blaming.get, up)) and _get_marks(afr)
+
+
+def may_blame_unseen_copy(afr: ReplicaSet, blaming: Blaming) -> bool:
+    """One of two copies is here and bears marks. This program has not had the other one yet."""
+    copies = afr.copies
+    is_alone = len(copies.names) == 2 and len(copies.up) == 1 and not any(copies.departures)
+    return is_alone and all(map(blaming.get, copies.up)) and _get_marks(afr)
+
+
+async def remember_blamed_copy(afr: ReplicaSet) -> None:
+    """The copy that is away may have missed changes of an earlier program. Then it is `behind` here, too: a program
+    that has read the newer files must not get the older ones when the disks change places."""
+    with suppress(OSError):
+        marked = sorted(await afr.healer.marked() or ())[:LOOKED_AT_MAX]
+        async with aclosing(marked_copies(afr, marked)) as found:
+            async for _, copies in found:
+                if away := lacking(copies) - afr.copies.up - copies.keys():
+                    afr.behind.missed(away, frozenset(copies))
+                    return
 
 
 def _get_marks(afr: ReplicaSet) -> bool:
