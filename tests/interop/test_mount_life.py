@@ -35,6 +35,7 @@ from tests.interop.mounts import (
     volgraph,
     volume,
 )
+from tests.interop.our_server import our_server
 
 pytestmark = pytest.mark.interop
 
@@ -255,6 +256,31 @@ async def test_a_mount_on_the_event_loop_of_a_program(folder: Path) -> None:
 
 
 # --- status ----------------------------------------------------------------------------------------------------------
+
+
+IMPATIENT_STATUS = """
+import sys
+from volgraph.command import main
+from volgraph.mounting import health
+
+health.ANSWER_SECONDS = 1.0
+sys.exit(main(["status", sys.argv[1]]))
+"""
+
+
+def test_status_tells_a_mount_that_waits_for_a_server_from_one_that_was_stopped(folder: Path) -> None:
+    with our_server(folder, "far") as server:
+        far = {"remote-host": "127.0.0.1", "remote-port": server.port, "remote-subvolume": "brick"}
+        with mounted(folder, "--cache", "0", spec=volume("far", "protocol/client", far)) as mount:
+            said = []
+            for stopped in (server.process, mount.process):
+                stopped.send_signal(signal.SIGSTOP)
+                try:
+                    said.append(python(IMPATIENT_STATUS, mount.path).stderr)
+                finally:
+                    stopped.send_signal(signal.SIGCONT)
+    assert f"waits for a copy that hangs: `volgraph status {mount.spec}` tells which" in said[0]
+    assert f"`kill -CONT {mount.process.pid}` lets it go on" in said[1]
 
 
 def test_status_takes_the_directory_of_the_mount(folder: Path) -> None:

@@ -16,6 +16,7 @@ import anyio
 from volgraph.graph import Graph, fail
 from volgraph.translators.storage.posix import Posix
 
+from ..attaching.owners_process import is_stopped
 from ..health import Health, health_of
 from ..shell_words import SpecWords
 from .mount_points import mounted_at, real_path
@@ -74,7 +75,10 @@ def _advice(directory: str) -> dict[int, str]:
         errno.EACCES: "another user has mounted it, and only that user may ask",
     }
     if point is not None and running:  # the kernel asks for the attributes of the directory first
+        status = SpecWords(point.source).command("status")
+        if not any(map(is_stopped, running)):
+            advice[errno.ETIMEDOUT] = f"its program is busy, or waits for a copy that hangs: `{status}` tells which"
         again = f"If that finds no fault, the mount has an old spec: `volgraph unmount {directory}`, and mount again"
-        down = f"its volume cannot be used: `{SpecWords(point.source).command('status')}` tells why. {again}"
+        down = f"its volume cannot be used: `{status}` tells why. {again}"
         advice |= dict.fromkeys((errno.ENOTCONN, errno.ESTALE, errno.EIO), down)
     return advice
