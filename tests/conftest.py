@@ -6,6 +6,7 @@ import os
 import signal
 import zlib
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,11 +24,23 @@ settings.register_profile("soak", _patient, max_examples=5000, print_blob=True)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "dev"))
 
 
-@pytest.fixture(scope="session", autouse=True)
-def _old_objects_are_not_searched_for_garbage() -> None:
-    """Imported modules and collected tests stay to the end. Without them simulations take a tenth less time."""
-    gc.collect()
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Imported modules and collected tests stay to the end. Searching them for garbage would take a quarter of the time
+    of collecting, and a tenth of that of simulations."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """`make interop` does not import the files without such a test, which have 22,000 others."""
+    if config.option.markexpr == "interop" and collection_path.match("test_*.py"):
+        return b"interop" not in collection_path.read_bytes() or None
+    return None
 
 
 @pytest.fixture(scope="session", autouse=True)
