@@ -19,10 +19,11 @@ from volgraph.graph.missed import LACKED, Missed, copy_tag
 from volgraph.translators.cluster.file_names import is_kept_version
 
 from ..changelog import Kind
-from ..on_record import keeps_record
+from ..on_record import keeps_record, missed_by_copies
 from ..reads.inspecting import copies_of, look
 from ..reads.listing import ASIDE
 from ..verdict import conflict
+from .archives import spare_archive, spare_if_archived
 from .cut_files import has_more_blocks
 from .damage import blame_for_names
 from .healing import AfterOthers, Healing, NotNow, SplitBrain, lacking
@@ -32,7 +33,7 @@ from .missing_files import MissingFile, MissingFiles, can_make_whole
 from .nameless import Adoption
 from .places import Places
 from .removed_directories import forget_removed_directories, forget_tree, has_removed
-from .renamed_files import has_name_from_a_person, spare_archived_bytes
+from .renamed_files import has_name_from_a_person
 from .report import MOVED_ELSEWHERE, Conflict
 from .simple_files import BYTES_MAX
 from .stand_ins import nobody_has_bytes
@@ -124,7 +125,11 @@ async def _names_of(healing: Healing, found: Callable[[Gfid], None]) -> Names:
     complete = direction.sources - healing.afr.copies.unfilled
     sources = frozenset(healing.members) if direction.split else complete or direction.sources
     outcome_unknown = not direction.split and healing.in_doubt(Kind.ENTRY, sources)
-    return Names(healing, found, Judge(healing, sources, outcome_unknown, await healing.on_record()))
+    if await spare_if_archived(healing):
+        missed = await missed_by_copies(healing.afr, healing.call, healing.gfid)
+    else:
+        missed = await healing.on_record()
+    return Names(healing, found, Judge(healing, sources, outcome_unknown, missed))
 
 
 @define(eq=False)
@@ -416,7 +421,7 @@ class Names:
             await self.places.set_aside(child, self.places.at(name), there, stays=not needed)
         else:
             if decision.iatt is not None:
-                await spare_archived_bytes(self.healing, child, there, decision.by)
+                await spare_archive(self.healing, child, there, decision.by)
             await self.places.take_away(child, name, there, needed, holders)
         del self.holders[name][child]
         self.changed = True

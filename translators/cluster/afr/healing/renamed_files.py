@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
-from volgraph.graph import ROOT_GFID, Gfid, Iatt, Loc, Translator, children_first
+from volgraph.graph import ROOT_GFID, Gfid, Loc, Translator, children_first
 from volgraph.graph.missed import LACKED
 
 from ..changelog import Kind
-from ..on_record import missed_at, missed_nothing_at, owe_contents
+from ..on_record import missed_at, missed_nothing_at
 from ..reads.indices import MISSED, index_of
 from ..reads.inspecting import copies_of, look
-from ..reads.listing import ASIDE, inside
+from ..reads.listing import ASIDE
 from .healing import AfterOthers, Healing
 from .whereabouts import stands
 
@@ -70,7 +70,7 @@ async def has_name_from_a_person(healing: Healing, child: int, gfid: Gfid) -> bo
     afr, node, call = healing.afr, healing.child(child), healing.call
     if healing.away or afr.suspects.children or afr.afrs_below:
         return False
-    if not _is_local(node) and not await _was_used_alone(healing, child):
+    if not _is_local(node) and not await was_used_alone(healing, child):
         return False
     place = await healing.run.whereabouts.find_soon(node, call, gfid)
     if place is None or place.name.startswith(ASIDE) or not await stands(node, call, place, gfid):
@@ -86,7 +86,7 @@ async def has_name_from_a_person(healing: Healing, child: int, gfid: Gfid) -> bo
     return (await missed_at(afr, call, place.parent, place.name)).get(child, LACKED) == LACKED
 
 
-async def _was_used_alone(healing: Healing, child: int) -> bool:
+async def was_used_alone(healing: Healing, child: int) -> bool:
     """Has a program changed anything on this copy that another one lacks? That is rare, and worth a search."""
     afr, known = healing.afr, healing.run.used_alone
     if afr.copies.quorum.overlaps or not afr.has_only_our_bricks:
@@ -94,26 +94,6 @@ async def _was_used_alone(healing: Healing, child: int) -> bool:
     if child not in known:
         known[child] = bool(await index_of(healing.child(child), healing.call, [MISSED]))
     return known[child]
-
-
-async def spare_archived_bytes(healing: Healing, child: int, old: Iatt, others: Collection[int]) -> None:
-    """The `others` have another object at the name where this child has the `old` file or directory. If they have moved
-    that away, and the child alone has written it, that write meant the name. It follows the file all the same, so what
-    it overwrites has to be kept beside."""
-    todo = [old] if await _was_used_alone(healing, child) else []
-    while todo:
-        iatt = todo.pop()
-        if iatt.is_file:
-            await _have_kept_beside(healing, child, iatt.gfid, others)
-        todo += await inside(healing.child(child), healing.call, iatt.gfid) if iatt.is_dir else []
-
-
-async def _have_kept_beside(healing: Healing, child: int, gfid: Gfid, others: Collection[int]) -> None:
-    afr = healing.afr
-    copies = copies_of(afr.copies.keys, await look(afr, healing.call, Loc(gfid)))
-    for other in sorted(copies.keys() & others) if child in copies else ():
-        if copies[child].record.pending[other][Kind.DATA] and not any(copies[other].record.incomplete):
-            await owe_contents(afr, healing.call, gfid, other, [child], [Kind.DATA])
 
 
 def _is_local(child: Translator) -> bool:

@@ -1,0 +1,108 @@
+"""A file or directory that was moved away on one copy, where something else has taken its name: it was archived.
+
+Meanwhile another copy was used alone, and still had it at the old name. What a program changed there meant that name.
+The changes follow the object all the same. So they must destroy nothing in it: what they overwrite or replace is kept
+beside, and what they remove stays.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+
+import attrs
+
+from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, Loc, XattropKind
+from volgraph.graph.keys import PATH_KEY
+from volgraph.graph.missed import LACKED, MISSED_KEY, NOTHING, copy_tag, pack
+
+from ..changelog import ZEROS, Kind
+from ..on_record import LONG, forget, missed_at, owe_contents, read_record
+from ..reads.inspecting import copies_of, look
+from ..reads.listing import inside
+from .healing import Healing
+from .removed_directories import forget_tree
+from .renamed_files import was_used_alone
+
+
+async def spare_archive(healing: Healing, child: int, old: Iatt, others: Collection[int]) -> None:
+    """The `others` have another object at the name where this child has the `old` one. They may have moved that
+    away."""
+    todo = [old] if await was_used_alone(healing, child) else []
+    while todo:
+        iatt = todo.pop()
+        if iatt.is_file:
+            await _spare_bytes(healing, child, iatt.gfid, others)
+        elif iatt.is_dir:
+            for other in sorted(others):
+                await _spare_names(healing, child, iatt.gfid, other)
+            todo += await inside(healing.child(child), healing.call, iatt.gfid)
+
+
+async def spare_if_archived(healing: Healing) -> bool:
+    """The same for a directory that is healed before the one from which it was moved. True: its record has changed."""
+    changed = False
+    for child, copy in sorted(healing.copies.items()):
+        for other in healing.members:
+            is_blamed = copy.record.pending[other][Kind.ENTRY]
+            if is_blamed and await was_used_alone(healing, other) and await _has_archived(healing, other, child):
+                changed = await _spare_names(healing, child, healing.gfid, other) or changed
+    return changed
+
+
+async def _has_archived(healing: Healing, other: int, child: int) -> bool:
+    """Has the other copy put something else in the place of a directory on the child's way to this one?"""
+    call, parent = healing.call, ROOT_GFID
+    with suppress(OSError):
+        for name in filter(None, (await _path_on(healing, child, healing.gfid)).split(b"/")):
+            place = Loc(parent=parent, name=name)
+            own, others = [(await healing.child(each).lookup(call, place)).iatt.gfid for each in (child, other)]
+            if own != others:
+                return (await missed_at(healing.afr, call, parent, name)).get(child, LACKED).gfid == own
+            parent = own
+    return False
+
+
+async def _spare_bytes(healing: Healing, child: int, gfid: Gfid, others: Collection[int]) -> None:
+    afr = healing.afr
+    copies = copies_of(afr.copies.keys, await look(afr, healing.call, Loc(gfid)))
+    for other in sorted(copies.keys() & others) if child in copies else ():
+        if copies[child].record.pending[other][Kind.DATA] and not any(copies[other].record.incomplete):
+            await owe_contents(afr, healing.call, gfid, other, [child], [Kind.DATA])
+
+
+async def _spare_names(healing: Healing, child: int, directory: Gfid, other: int) -> bool:
+    """Take out of the child's record which files it has removed in or below a directory. Those of the other copy then
+    count as a person's. Removed directories stay on record, or they would be joined with their successors. True: the
+    record has changed."""
+    afr, call, key = healing.afr, healing.call, healing.afr.copies.keys.pending[other]
+    entries = [each for each in await read_record(healing.child(child), call, directory) if each.copy == copy_tag(key)]
+    if not any(each.name for each in entries) or afr.below_a_unify or not await healing.has(other, directory):
+        return False
+    await _tell(healing, child, directory, other)
+    stood = [each.stood for each in entries if each.name and each.stood.gfid != NULL_GFID]
+    gone = [each for each in stood if not await healing.has(child, each.gfid)]
+    for each in gone:
+        await forget_tree(healing, each.gfid, [other])
+    files = {each.gfid for each in gone if not each.is_directory}
+    if files:
+        entries = [attrs.evolve(each, stood=NOTHING) if each.stood.gfid in files else each for each in entries]
+        await forget(afr, call, directory, [other], [child])
+        for start in range(0, len(entries), LONG):
+            telling = call.with_xdata({MISSED_KEY: pack(entries[start : start + LONG])})
+            await healing.child(child).xattrop(telling, Loc(directory), XattropKind.ADD_ARRAY, {key: ZEROS})
+    return bool(gone)
+
+
+async def _tell(healing: Healing, child: int, directory: Gfid, other: int) -> None:
+    """New names are joined with those of the archive. A person has to know that."""
+    old, new = [await _path_on(healing, each, directory) for each in (child, other)]
+    moved = f"{healing.name(other)} has moved it to {new.decode(errors='replace')}"
+    healing.remark(old, f"{moved}, so that is where the changes are that {healing.name(child)} has made in it")
+
+
+async def _path_on(healing: Healing, child: int, directory: Gfid) -> bytes:
+    """Empty if the child does not tell."""
+    with suppress(OSError):
+        return bytes((await healing.child(child).getxattr(healing.call, Loc(directory), PATH_KEY)).values[PATH_KEY])
+    return b""
