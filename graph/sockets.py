@@ -196,6 +196,10 @@ class LoopConnection(asyncio.BufferedProtocol):
     def hold(self) -> None:
         self._sent = True
 
+    def send_now(self) -> None:
+        """Do not wait for the end of this turn of the loop: it may be far off."""
+        self._flush()
+
     @property
     def held_back(self) -> object | None:
         """Stands for the messages that wait for the end of this turn of the loop: the same object until they leave."""

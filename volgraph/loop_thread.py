@@ -18,6 +18,7 @@ import anyio
 from volgraph.graph.futures import running_loop
 
 from .errors import CLOSED, FORKED, OWN_CALLBACK
+from .kept_locks import give_back_kept_locks
 
 R = TypeVar("R")
 
@@ -76,6 +77,8 @@ class OtherLoop:
                 raise OSError(errno.ENOTCONN, FORKED)
             if running_loop() is self.loop:
                 raise OSError(errno.EDEADLK, OWN_CALLBACK)
+            if (blocked := running_loop()) is not None:
+                give_back_kept_locks(blocked)
             self._soon(start)
             while not ended.acquire(timeout=LOOK_SECONDS):
                 if self.loop.is_closed():

@@ -16,6 +16,7 @@ from volgraph.graph.whole_files import WHOLE_MAX, WholeFile
 from .caller import NO_XDATA, Caller
 from .errors import CLOSED, FORKED, OfOneProcess, StrPath, retry_stale
 from .files import File, Mode, Opening, octets
+from .kept_locks import may_keep_locks
 from .paths import Place, as_bytes, wants_directory
 from .text import decoded, encoded
 from .volume_names import VolumeNames
@@ -31,6 +32,8 @@ class VolumeFiles(OfOneProcess, VolumeNames):
     def __init__(self, graph: Graph, umask: int | None = None, label: str = "") -> None:
         super().__init__(graph, umask, label)
         _callers.add(self._caller)
+        if self._caller.waits_for_others:
+            may_keep_locks(graph)
 
     async def write_bytes(self, path: StrPath, data: bytes | bytearray | memoryview) -> int:
         """Make the file, or replace its contents. Returns the number of bytes. ENOENT EISDIR ENOSPC."""

@@ -553,6 +553,12 @@ class Client(Translator):
             self._follow_lock(procedure, call, args, pending)
         return pending
 
+    def send_now(self) -> None:
+        """Send the messages that are held back, if the connection is one that holds any."""
+        send = getattr(self._ready and self._ready.connection, "send_now", None)
+        if send is not None:
+            send()
+
     @property
     def refuses_others(self) -> bool:
         return self._ready is not None and self._ready.limits.refuses_others

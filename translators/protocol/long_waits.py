@@ -26,7 +26,7 @@ AGAIN_SECONDS = 60.0
 """A program that waits again and again says so only that often."""
 ADVICE = (
     "if a program that uses the volume is stopped (Ctrl-Z, a debugger), here or on another machine, let it go on (fg,"
-    " kill -CONT) or end it"
+    " kill -CONT) or end it; one that blocks its event loop after a change needs the option eager-entry-lock off"
 )
 IN_A_CLUSTER = "; or GlusterFS is moving the file: gluster volume status VOLUME tasks"
 
