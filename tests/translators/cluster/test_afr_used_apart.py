@@ -490,8 +490,8 @@ def test_two_copies_that_were_away_together_prove_nothing_for_each_other(history
     run(lambda: play(history, copies=3), 1)
 
 
-@pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 3000), marks=pytest.mark.soak)], ids=len)
-def test_random_histories(seeds: range, tmp_path: Path) -> None:
+@pytest.mark.parametrize("seeds", [[*range(40), 591], pytest.param(range(40, 3000), marks=pytest.mark.soak)], ids=len)
+def test_random_histories(seeds, tmp_path: Path) -> None:
     for seed in seeds:
         told: list[str] = []
         try:

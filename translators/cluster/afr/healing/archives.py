@@ -35,7 +35,7 @@ async def spare_archive(healing: Healing, child: int, old: Iatt, others: Collect
             await _spare_bytes(healing, child, iatt.gfid, others)
         elif iatt.is_dir:
             for other in sorted(others):
-                await _spare_names(healing, child, iatt.gfid, other)
+                await _spare_names(healing, child, iatt.gfid, other, old.gfid)
             todo += await inside(healing.child(child), healing.call, iatt.gfid)
 
 
@@ -45,22 +45,23 @@ async def spare_if_archived(healing: Healing) -> bool:
     for child, copy in sorted(healing.copies.items()):
         for other in healing.members:
             is_blamed = copy.record.pending[other][Kind.ENTRY]
-            if is_blamed and await was_used_alone(healing, other) and await _has_archived(healing, other, child):
-                changed = await _spare_names(healing, child, healing.gfid, other) or changed
+            if is_blamed and await was_used_alone(healing, other) and (top := await _archived(healing, other, child)):
+                changed = await _spare_names(healing, child, healing.gfid, other, top) or changed
     return changed
 
 
-async def _has_archived(healing: Healing, other: int, child: int) -> bool:
-    """Has the other copy put something else in the place of a directory on the child's way to this one?"""
+async def _archived(healing: Healing, other: int, child: int) -> Gfid | None:
+    """The directory on the child's way to this one, in whose place the other copy has put something else."""
     call, parent = healing.call, ROOT_GFID
     with suppress(OSError):
         for name in filter(None, (await _path_on(healing, child, healing.gfid)).split(b"/")):
             place = Loc(parent=parent, name=name)
             own, others = [(await healing.child(each).lookup(call, place)).iatt.gfid for each in (child, other)]
             if own != others:
-                return (await missed_at(healing.afr, call, parent, name)).get(child, LACKED).gfid == own
+                stood = (await missed_at(healing.afr, call, parent, name)).get(child, LACKED)
+                return own if stood.gfid == own else None
             parent = own
-    return False
+    return None
 
 
 async def _spare_bytes(healing: Healing, child: int, gfid: Gfid, others: Collection[int]) -> None:
@@ -71,15 +72,20 @@ async def _spare_bytes(healing: Healing, child: int, gfid: Gfid, others: Collect
             await owe_contents(afr, healing.call, gfid, other, [child], [Kind.DATA])
 
 
-async def _spare_names(healing: Healing, child: int, directory: Gfid, other: int) -> bool:
-    """Take out of the child's record which files it has removed in or below a directory. Those of the other copy then
-    count as a person's. Removed directories stay on record, or they would be joined with their successors. True: the
-    record has changed."""
+async def _spare_names(healing: Healing, child: int, directory: Gfid, other: int, archive: Gfid) -> bool:
+    """Take out of the child's record which files it has removed in or below a directory, if the other copy has that
+    directory in its archive. The files there then count as a person's. Removed directories stay on record, or they
+    would be joined with their successors. True: the record has changed."""
     afr, call, key = healing.afr, healing.call, healing.afr.copies.keys.pending[other]
     entries = [each for each in await read_record(healing.child(child), call, directory) if each.copy == copy_tag(key)]
-    if not any(each.name for each in entries) or afr.below_a_unify or not await healing.has(other, directory):
+    if not any(each.name for each in entries) or afr.below_a_unify:
         return False
-    await _tell(healing, child, directory, other)
+    top, path = [await _path_on(healing, other, each) for each in (archive, directory)]
+    if not top or not (path + b"/").startswith(top + b"/"):
+        return False
+    moved = f"{healing.name(other)} has moved it to {path.decode(errors='replace')}"
+    told = f"{moved}, so that is where the changes are that {healing.name(child)} has made in it"
+    healing.remark(await _path_on(healing, child, directory), told)  # new names are joined with those of the archive
     stood = [each.stood for each in entries if each.name and each.stood.gfid != NULL_GFID]
     gone = [each for each in stood if not await healing.has(child, each.gfid)]
     for each in gone:
@@ -92,13 +98,6 @@ async def _spare_names(healing: Healing, child: int, directory: Gfid, other: int
             telling = call.with_xdata({MISSED_KEY: pack(entries[start : start + LONG])})
             await healing.child(child).xattrop(telling, Loc(directory), XattropKind.ADD_ARRAY, {key: ZEROS})
     return bool(gone)
-
-
-async def _tell(healing: Healing, child: int, directory: Gfid, other: int) -> None:
-    """New names are joined with those of the archive. A person has to know that."""
-    old, new = [await _path_on(healing, each, directory) for each in (child, other)]
-    moved = f"{healing.name(other)} has moved it to {new.decode(errors='replace')}"
-    healing.remark(old, f"{moved}, so that is where the changes are that {healing.name(child)} has made in it")
 
 
 async def _path_on(healing: Healing, child: int, directory: Gfid) -> bytes:
