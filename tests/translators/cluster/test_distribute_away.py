@@ -12,7 +12,7 @@ from tests.translators.cluster.distribute_bench import Bench, breaches, distribu
 from tests.translators.cluster.unify_bench import Gate, error_of
 from volgraph.commands.arguments import VolumePath
 from volgraph.commands.files import ls
-from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, ChildUp, Loc, NewAttributes, State
+from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, ChildUp, Fd, Loc, NewAttributes, State
 from volgraph.translators import Distribute, Memory
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -227,3 +227,39 @@ async def test_no_attributes_are_made_up_for_a_file_whose_child_is_away(tmp_path
         await vol.copy_out("/", tmp_path / "out", on_error=lambda _: bench.gates[0].turn(True))
         copied = (tmp_path / "out" / new).stat()
         assert (copied.st_mode, copied.st_size, copied.st_mtime_ns) == (st.st_mode, 4, st.st_mtime_ns)
+
+
+ON_AN_OBJECT = [
+    *[("lookup",), ("stat",), ("statfs",), ("access", 4), ("readlink", 100), ("setattr", NewAttributes(mode=0o700))],
+    *[("getxattr", "user.a"), ("setxattr", {"user.a": b""}), ("removexattr", "user.a")],
+]
+ON_A_LISTING = [("fstat",), ("readdir", 4096, 0), ("readdirp", 4096, 0), ("fsyncdir",), ("fgetxattr", "user.a")]
+ON_AN_OPEN_FILE = [("fstat",), ("readv", 1, 0), ("writev", b"x", 0), ("fsync",), ("flush",), ("seek", 0, 0)]
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+async def test_with_all_children_away_each_fop_is_enotconn(is_known: bool) -> None:
+    async with distributed() as bench:
+        top, call = bench.top, bench.call
+        directory = await bench.mkdir("d")
+        file, listing = await bench.create("d/f"), await bench.opened_directory()
+        if not is_known:
+            for gfid in (ROOT_GFID, directory, file.gfid):
+                top.dht.known.forget(gfid)
+        for gate in bench.gates:
+            gate.turn(False)
+        old, new = Loc(parent=directory, name=b"f"), Loc(parent=directory, name=b"new")
+        fops = [
+            *[(fop, Loc(gfid), *more) for gfid in (directory, file.gfid) for fop, *more in ON_AN_OBJECT],
+            *[(fop, fd, *more) for fd in (listing, Fd(directory, is_dir=True)) for fop, *more in ON_A_LISTING],
+            *[(fop, file, *more) for fop, *more in ON_AN_OPEN_FILE],
+            ("opendir", Loc(directory), Fd(directory, is_dir=True)),
+            ("open", Loc(file.gfid), 0, Fd(file.gfid)),
+            ("create", new, 0, 0o644, 0, Fd()),
+            ("mkdir", new, 0o755, 0),
+            ("link", Loc(file.gfid), new),
+            ("rename", old, new),
+            *[(fop, old) for fop in ("lookup", "unlink", "rmdir")],
+        ]
+        for fop, *arguments in fops:
+            assert await error_of(getattr(top, fop)(call, *arguments)) == errno.ENOTCONN, fop

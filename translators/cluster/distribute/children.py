@@ -91,6 +91,12 @@ class Children:
     def away(self) -> list[Translator]:
         return [child for child in self.all if child.state is not State.UP]
 
+    def some_up(self) -> list[Translator]:
+        """Those that are up, for a fop that needs at least one. ENOTCONN."""
+        if up := self.up:
+            return up
+        raise fail(errno.ENOTCONN, f"{self.name}: {', '.join(child.name for child in self.all)} down")
+
     def require(self, children: Sequence[Translator], why: str) -> None:
         """ENOTCONN unless all of these are up."""
         if away := [child.name for child in children if child.state is not State.UP]:

@@ -353,7 +353,7 @@ class Distribute(Translator):
 
     async def opendir(self, call: Call, loc: Loc, fd: Fd) -> Acknowledged:
         """On all children that are up. One on which a person has removed the directory has nothing to list."""
-        outcomes = await fan_out(self.dht.up, Translator.opendir, call, Loc(loc.gfid), fd)
+        outcomes = await fan_out(self.dht.some_up(), Translator.opendir, call, Loc(loc.gfid), fd)
         refused = [outcome for outcome in outcomes if outcome.errno not in {0, errno.ENOTCONN, *ABSENT}]
         on = [outcome.child for outcome in outcomes if outcome.ok]
         lacking = [outcome.child for outcome in outcomes if outcome.errno in ABSENT]

@@ -29,7 +29,7 @@ Change = Callable[[Translator, Call], Awaitable[Acknowledged]]
 
 
 async def stat(children: Children, call: Call, directory: Gfid) -> Attributes:
-    outcomes = await fan_out(children.up, Translator.stat, call, Loc(directory))
+    outcomes = await fan_out(children.some_up(), Translator.stat, call, Loc(directory))
     replies = [outcome.value for outcome in outcomes if outcome.value is not None]
     if not replies:
         raise _first_error(outcomes)

@@ -255,7 +255,7 @@ async def reader(children: Children, gfid: Gfid) -> Translator:
     if found.place is not None:
         return found.place
     counts = children.known[gfid].counts
-    return counts if counts is not None and counts.state is State.UP else children.up[0]
+    return counts if counts is not None and counts.state is State.UP else children.some_up()[0]
 
 
 def place_of_fd(children: Children, fd: Fd) -> Translator:
