@@ -13,6 +13,7 @@ how objects are found
     copies, directories  a directory is on all children
     mending              copies of a directory that are missing, or differ
     half_renamed         a directory with two names
+    hidden_files         a name with two files
 
 how they are used
     using                a call follows a file that moves

@@ -134,6 +134,9 @@ class Distribute(Translator):
       anything writes to it;
     - the replaced file, which only GlusterFS's own mounts may still show. `volgraph mv` of the new one to another name,
       and back, removes it.
+
+    If two children have different files of one name for any other reason, that of the child where the name belongs is
+    seen. Before the name is removed, moved or replaced, the other file is kept beside, as `x.conflict-CHILD-DATE`.
     """
 
     rsync_names: str = option(

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from volgraph.graph import (
+    NULL_GFID,
     Call,
     Gfid,
     Iatt,
@@ -48,8 +49,7 @@ class Found:
     others: Sequence[Translator] = ()
     """Other children with a link file of this name, or with a copy on the move."""
     hidden: Sequence[Translator] = ()
-    """Children with another file of this name, as a client that died in a rename leaves it. Nobody sees that file as
-    long as this one has the name. So it goes before the name does, or it would be seen again."""
+    """Children with another file of this name (see hidden_files.py)."""
     copied_to: Translator | None = None
     """The child to which GlusterFS is copying the file."""
 
@@ -61,14 +61,22 @@ class Found:
     def iatt(self) -> Iatt:
         return self.answer.iatt
 
+    def require_expected(self, loc: Loc) -> None:
+        """ESTALE: the caller expects another object at the name."""
+        if loc.gfid not in (NULL_GFID, self.gfid):
+            raise fail(errno.ESTALE, loc.name)
+
 
 class Search:
-    """One lookup on several children. Each is asked once."""
+    """One lookup on several children. Each is asked once.
+
+    A name is asked for without the gfid that the caller expects there. A child that has another file of this name would
+    answer ESTALE, as if it had none."""
 
     def __init__(self, children: Children, call: Call, loc: Loc, answers: Answers | None = None) -> None:
         self.children = children
         self.call = asking(call)
-        self.loc = loc
+        self.loc = Loc(parent=loc.parent, name=loc.name) if loc.named else loc
         self.answers: dict[Translator, Outcome[LookedUp]] = {**(answers or {})}
 
     async def ask(self, children: Iterable[Translator | None]) -> None:
@@ -195,7 +203,7 @@ async def find(
     if found is None:
         await search.ask(children.all)
         if search.is_dir:
-            return await _directory(children, call, loc, search.answers)
+            return await _directory(children, call, search.loc, search.answers)
         found = search.file(hashed)
     if found is None:
         if len(search.answers) < len(children.all) or not search.all_lack_it:
@@ -225,7 +233,7 @@ async def _mend_link(children: Children, search: Search, hashed: Translator, fou
 async def _link_again(children: Children, loc: Loc, hashed: Translator, found: Found) -> None:
     """Unless another client is changing the name: then what was found is old already."""
     async with locked(children, *name_locks(hashed, loc.parent, loc.name), wait=False):
-        search = Search(children, children.own_call(), Loc(parent=loc.parent, name=loc.name))
+        search = Search(children, children.own_call(), loc)
         await search.ask(children.all)
         now = search.file(hashed)
         if now is not None and now.place is found.place and now.gfid == found.gfid:

@@ -16,9 +16,10 @@ from .directories import layout_of, look
 from .emptiness import links_in_empty
 from .finding import Found, find, find_or_none
 from .half_renamed import path_on
+from .hidden_files import clear_hidden, mark_replaced
 from .linking import make_link, remove_link, with_link
 from .locking import file_lock, locked, name_locks
-from .names import ATTEMPTS_MAX, child_for_new, remove_hidden, remove_links, remove_name
+from .names import ATTEMPTS_MAX, child_for_new, remove_links, remove_name
 
 
 class _Changed(Exception):
@@ -61,9 +62,13 @@ async def _rename(children: Children, call: Call, old: Loc, new: Loc) -> Renamed
 async def _find_both(
     children: Children, call: Call, old: Loc, new: Loc, *, everywhere: bool = False
 ) -> tuple[Found, Found | None]:
-    """At the same time."""
+    """At the same time. ESTALE: one is not what the caller expects."""
     coming = children.tasks.start(find_or_none(children, call, new))
-    return await find(children, call, old, everywhere=everywhere), await coming
+    found, stands = await find(children, call, old, everywhere=everywhere), await coming
+    found.require_expected(old)
+    if stands is not None:
+        stands.require_expected(new)
+    return found, stands
 
 
 async def _unchanged(children: Children, call: Call, found: Found, old: Loc, new: Loc) -> Renamed:
@@ -94,11 +99,13 @@ async def _rename_file(
         if expected != (found.place, found.gfid, stands and stands.gfid):
             raise _Changed
         replaced = None if stands is None else stands.place
-        await remove_hidden(call, found, old)
+        await clear_hidden(children, call, found, old)
         left_at_old, left_at_new = {*found.others}, set[Translator]()
         if stands is not None and replaced is not None:
-            await remove_hidden(call, stands, new)
+            await clear_hidden(children, call, stands, new)
             left_at_new = {replaced, *stands.others} - {place, after}
+            if replaced is not place:
+                await mark_replaced(children, replaced, stands.gfid, found.gfid)
         if after is place:
             renamed = await place.rename(call, old, new)
         elif replaced is None:

@@ -14,6 +14,7 @@ from .copies import ABSENT
 from .directories import look, read_layout
 from .emptiness import links_in_empty
 from .finding import Found, Search, find, find_or_none, hashed_child
+from .hidden_files import clear_hidden
 from .layouts import LAYOUT_KEY, MADE
 from .linking import remove_link, with_link
 from .locking import locked, name_locks
@@ -202,7 +203,7 @@ async def unlink(children: Children, call: Call, loc: Loc, xflags: int) -> Remov
         found = await find(children, children.own_call(), loc, everywhere=True)
         if found.place is None:
             raise fail(errno.EISDIR, os.fsdecode(loc.name))
-        await remove_hidden(call, found, loc)
+        await clear_hidden(children, call, found, loc)
         removed = await found.place.unlink(call, loc, xflags)
         await remove_name(call, found.others, loc)
     return removed
@@ -213,13 +214,6 @@ def _last_place(children: Children, loc: Loc) -> Translator | None:
     name has to be locked anyway, and is looked up only under the lock."""
     known = children.known.known(loc.gfid)
     return None if known is None or children.away else known.place
-
-
-async def remove_hidden(call: Call, found: Found, loc: Loc) -> None:
-    """Remove the files that would be seen if this one no longer had the name. To be used under the lock of the name, as
-    all that follow: else another client may have made a file there since."""
-    for child in found.hidden:
-        await child.unlink(by_system(call), Loc(parent=loc.parent, name=loc.name))
 
 
 async def remove_name(call: Call, where: Iterable[Translator], loc: Loc) -> None:
