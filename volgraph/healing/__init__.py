@@ -3,6 +3,7 @@
 `rounds` heals. `decisions` carries out what a person has decided. `reports` says what is still to be healed, with the
 versions of each conflict from `conflicts`. `copies` reads each copy by itself. `came_back` lists what an old disk
 brings back. `mirrored_pools` makes way for files that a pool has lost. `ejecting` lets go of a disk.
+`distributed` looks at what the mirrors below a distribute cannot know.
 """
 
 from .came_back import OldNames, add_those_that_came_back, names_only_on

@@ -56,6 +56,42 @@ async def test_the_hidden_file_is_kept_beside_when_the_name_changes(change: str,
         assert "c1 had another file called" in caplog.text
 
 
+@pytest.mark.parametrize("where", ["/", "/d"])
+async def test_a_comparison_finds_the_hidden_file(where: str) -> None:
+    async with two_pairs() as (bench, vol, path):
+        await Paths(bench.graph, bench.gates[1]).write(path, b"hidden")
+
+        (item,) = (await vol.heal(where, verify=True)).items
+
+        assert await vol.read_bytes(item.path) == b"hidden"
+        assert await files(bench) == {path: b"seen", "kept": b"hidden"}
+        assert not (await vol.heal(verify=True)).items
+
+
+async def saved_twice(bench: Bench, path: str) -> None:
+    """Each server is away once. The first copy of the first pair gets a link file, and the second one a file."""
+    for away in (1, 0):
+        for pair in bench.gates:
+            pair.children[away].turn(False)
+        made = next(name for name in await bench.names_for(away, "d") if f"d/{name}" != path)
+        await bench.write(f"d/{made}", b"on pair %d" % away)
+        await bench.rename(f"d/{made}", path)
+        for pair in bench.gates:
+            pair.children[away].turn(True)
+
+
+@pytest.mark.parametrize("source", ["00", "01"])
+async def test_both_saves_are_left_after_a_decision(source: str) -> None:
+    async with two_pairs() as (bench, vol, path):
+        await saved_twice(bench, path)
+        await vol.heal()
+
+        assert (await vol.heal(f"/{path}", resolve=f"source={source}")).clean
+
+        chosen, other = (b"on pair 1", b"on pair 0") if source == "00" else (b"on pair 0", b"on pair 1")
+        assert await files(bench) == {path: chosen, "kept": other}
+
+
 @pytest.mark.parametrize("place", [0, 1])
 async def test_a_caller_that_expects_an_older_file_changes_nothing(place: int) -> None:
     async with two_pairs() as (bench, _, path):

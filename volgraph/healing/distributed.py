@@ -1,0 +1,71 @@
+"""What a heal does about a cluster/distribute. Each mirror below it knows only its own names: not that another mirror
+has a different file at one of them, nor that an empty file is a link to another mirror."""
+
+from __future__ import annotations
+
+import errno
+import os
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import anyio.lowlevel
+
+from volgraph.graph import Gfid, Graph, Loc
+from volgraph.graph.whole_listing import entries_of
+
+from ..errors import StrPath
+from ..paths import as_bytes, components
+from .copies import gfid_on_a_copy
+
+if TYPE_CHECKING:
+    from volgraph.translators.cluster.afr import HealReport
+    from volgraph.translators.cluster.distribute.children import Children
+
+
+async def keep_hidden_files(graph: Graph, report: HealReport, verified: StrPath | None) -> None:
+    """Where children have different files at one name, give the hidden ones names of their own, and add them to the
+    report. Only the directories are read in which the report has healed a name, and all below `verified`."""
+    from volgraph.translators.cluster.distribute import Distribute
+
+    nodes = [node for node in graph.find(Distribute) if len(node.children) > 1 and not node.dht.away]
+    if not nodes:
+        return
+    paths = {bytes(item.path): item.gfid for item in report.healed if item.path is not None}
+    changed = {above: paths[above] for above in {os.path.dirname(path) for path in paths} if above in paths}
+    whole = dict[bytes, Gfid]()
+    if verified is not None:
+        with suppress(FileNotFoundError):
+            whole[b"/" + b"/".join(components(as_bytes(verified)))] = await gfid_on_a_copy(graph, verified)
+    for node in nodes:
+        todo = list(whole.items())
+        while todo:
+            await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+            todo += (await _look_through(node.dht, *todo.pop(), report)).items()
+        for path, directory in changed.items() if b"/" not in whole else ():
+            await _look_through(node.dht, path, directory, report)
+
+
+async def _look_through(children: Children, path: bytes, directory: Gfid, report: HealReport) -> dict[bytes, Gfid]:
+    """Returns the directories in this one, by path."""
+    from volgraph.translators.cluster.afr.healing.report import HealItem, NamedPath
+    from volgraph.translators.cluster.distribute.hidden_files import settle_name
+
+    below, files = dict[bytes, Gfid](), dict[bytes, set[Gfid]]()
+    for child in children.all:
+        with suppress(OSError):  # the mirror has reported what it cannot list
+            for entry in await entries_of(child, children.own_call(), directory, attributes=True):
+                if entry.iatt is not None and not entry.iatt.is_dir:
+                    files.setdefault(entry.name, set()).add(entry.iatt.gfid)
+                elif entry.iatt is not None and entry.name not in (b".", b".."):
+                    below[os.path.join(path, entry.name)] = entry.iatt.gfid
+    for name in sorted(name for name, gfids in files.items() if len(gfids) > 1):  # a link file has the gfid of its file
+        try:
+            kept = await children.tasks.start(settle_name(children, Loc(parent=directory, name=name)))
+        except OSError as error:
+            if error.errno != errno.EIO:  # else its mirror has reported a conflict, which is decided first
+                why = f"two parts of {children.name} have different files of this name: {error.strerror}"
+                report.failed.append(HealItem(min(files[name]), reason=why, path=NamedPath(os.path.join(path, name))))
+            continue
+        why = f"two parts of {children.name} had different files called {os.fsdecode(name)}"
+        report.healed += [HealItem(gfid, reason=why, path=NamedPath(os.path.join(path, kept[gfid]))) for gfid in kept]
+    return below
