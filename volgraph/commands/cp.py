@@ -83,7 +83,7 @@ async def cp(args: argparse.Namespace) -> int:
             here: Tree = LocalTree()
             if isinstance(source, VolumePath):
                 volume = await read_from(source.spec)
-                here = OneCopy(volume, marks) if marks else VolumeTree(volume)
+                here = VolumeTree(volume) if args.copy is None else OneCopy(volume, marks)
             try:
                 failed = await _copy(args, here, source, there, goal_of(source))
             except OSError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -11,6 +12,7 @@ from volgraph.graph.lazy_attrs import define, field
 from volgraph.volspec.errors import printable
 
 from ..copying.volume_tree import VolumeReader, VolumeTree
+from ..healing.distributed import leads_to
 
 
 def marks_of_parts(graph: Graph, copy: str) -> list[str]:
@@ -24,7 +26,8 @@ def marks_of_parts(graph: Graph, copy: str) -> list[str]:
 
 @define
 class OneCopy(VolumeTree):
-    """A part is copied all the same, as it may be all that is left. But it is named: it may look like a whole file."""
+    """A part is copied all the same, as it may be all that is left. But it is named: it may look like a whole file.
+    A link file of a distribute is refused: it would look like an empty one."""
 
     marks: Sequence[str] = ()
     parts: int = field(init=False, default=0)
@@ -32,7 +35,10 @@ class OneCopy(VolumeTree):
     @asynccontextmanager
     async def reading(self, path: str, follow: bool) -> AsyncIterator[VolumeReader]:
         async with VolumeTree.reading(self, path, follow) as reader:
-            if await self._is_part(reader.file._fd.gfid):
+            if not reader.size and (place := await leads_to(self.volume.graph.top, Loc(reader.file._fd.gfid))):
+                told = f"{self.volume.graph.top.name} has only a link to this file, which stands on {place}"
+                raise OSError(errno.ENODATA, f"{told}: read it with --copy {place}", self.named(path))
+            if self.marks and await self._is_part(reader.file._fd.gfid):
                 self.parts += 1
                 told = f"{self.named(path)}: {self.volume.graph.top.name} may have only a part of this file"
                 print(printable(f"volgraph: {told}: check it, or get it from another copy"), file=sys.stderr)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import anyio.lowlevel
 
-from volgraph.graph import Gfid, Graph, Loc
+from volgraph.graph import Call, Gfid, Graph, Loc, Translator, children_first
 from volgraph.graph.whole_listing import entries_of
 
 from ..errors import StrPath
@@ -69,3 +69,27 @@ async def _look_through(children: Children, path: bytes, directory: Gfid, report
         why = f"two parts of {children.name} had different files called {os.fsdecode(name)}"
         report.healed += [HealItem(gfid, reason=why, path=NamedPath(os.path.join(path, kept[gfid]))) for gfid in kept]
     return below
+
+
+async def name_link_files(graph: Graph, report: HealReport) -> None:
+    """Where a version in conflict is a link file, let its kind say where the file stands: it is not an empty one."""
+    from volgraph.translators.cluster.distribute import Distribute
+
+    below = {each.name: each for node in graph.find(Distribute) for each in children_first(node)}
+    for item in report.split_brain:
+        for conflict in item.conflicts:
+            at = Loc(parent=item.gfid, name=conflict.name) if conflict.name else Loc(item.gfid)
+            for version in conflict.versions:
+                if not version.size and version.copy in below and (place := await leads_to(below[version.copy], at)):
+                    version.kind = f"file on {place}"
+
+
+async def leads_to(copy: Translator, at: Loc) -> str:
+    """The child of a distribute that has the file, if this copy has a link file. Else ""."""
+    from volgraph.translators.cluster.distribute.children import OF_FILES
+    from volgraph.translators.cluster.distribute.link_files import is_link, linkto_of
+
+    with suppress(OSError):
+        found = await copy.lookup(Call(xdata=OF_FILES), at)
+        return linkto_of(found.xdata) if is_link(found.iatt, found.xdata) else ""
+    return ""

@@ -15,6 +15,7 @@ from ..errors import StrPath
 from ..paths import as_bytes, components
 from . import conflicts
 from .copies import paths_of
+from .distributed import name_link_files
 
 if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import Afr, HealReport
@@ -95,6 +96,7 @@ async def explained(graph: Graph, reports: Mapping[str, HealReport], asked: Coll
     for afr in mirrors_up(graph):
         if afr.name in reports:
             whole.add(await conflicts.explained(afr, reports[afr.name], asked))
+    await name_link_files(graph, whole)
     return without_waiting_for_decisions(whole)
 
 

@@ -19,7 +19,7 @@ from ..errors import StrPath
 from ..paths import Paths, as_bytes, components
 from ..volume_attributes import VolumeAttributes
 from .copies import gfid_on_a_copy, objects_below
-from .distributed import keep_hidden_files
+from .distributed import keep_hidden_files, name_link_files
 from .mirrored_pools import make_way_for_copies
 from .reports import explained, mirrors_up, with_paths, without_waiting_for_decisions
 
@@ -96,6 +96,7 @@ async def _heal(
         await volume.stat("/")
     report = without_waiting_for_decisions(await with_paths(volume.graph, report))
     report.split_brain = [item for item in report.split_brain if not decided or rounds.is_goal(item.gfid)]
+    await name_link_files(volume.graph, report)
     await keep_hidden_files(volume.graph, report, path if verify else None)
     return report
 

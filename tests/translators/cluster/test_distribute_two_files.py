@@ -11,7 +11,9 @@ from tests.translators.cluster.by_path import Paths
 from tests.translators.cluster.distribute_bench import Bench, breaches
 from tests.translators.cluster.test_distribute_deaths import over_mirrors
 from tests.translators.cluster.unify_bench import error_of
+from volgraph.commands.one_copy import OneCopy
 from volgraph.graph import ROOT_GFID, Loc
+from volgraph.translators import Memory
 from volgraph.translators.cluster.file_names import is_kept_version
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -78,6 +80,20 @@ async def saved_twice(bench: Bench, path: str) -> None:
         await bench.rename(f"d/{made}", path)
         for pair in bench.gates:
             pair.children[away].turn(True)
+
+
+async def test_a_link_file_in_conflict_is_not_taken_for_an_empty_version() -> None:
+    async with two_pairs() as (bench, vol, path):
+        await saved_twice(bench, path)
+
+        for report in (await vol.heal(), await vol.pending()):
+            ((conflict,),) = [item.conflicts for item in report.split_brain]
+            assert {each.copy: each.kind for each in conflict.versions} == {"00": "file on c1", "01": "file"}
+
+    async with volgraph.open(Memory("00", store=bench.disks[0][0])) as copy:
+        with pytest.raises(OSError, match="stands on c1: read it with --copy c1"):
+            async with OneCopy(copy).reading(f"/{path}", True):
+                pass
 
 
 @pytest.mark.parametrize("source", ["00", "01"])
