@@ -29,7 +29,7 @@ class NamedPath(bytes):
 @define
 class Version:
     """What one copy has. `size` is in bytes, `mtime_ns` is the time of the last change of the contents, `kind` is file,
-    directory, symlink or special file."""
+    directory, symlink or special file; or `file on SET` for a link to a file on another set of a GlusterFS cluster."""
 
     copy: str
     size: int
