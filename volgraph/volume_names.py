@@ -6,8 +6,8 @@ from __future__ import annotations
 import errno
 import os
 import stat as mode_bits
-from collections.abc import AsyncIterator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import aclosing, suppress
 from operator import index
 from typing import AnyStr
 
@@ -23,6 +23,10 @@ from .volume_attributes import VolumeAttributes
 
 NO_OBJECT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 """With these errors a path leads to nothing."""
+
+
+def _raise(error: OSError) -> None:
+    raise error
 
 
 class VolumeNames(VolumeAttributes):
@@ -91,19 +95,46 @@ class VolumeNames(VolumeAttributes):
         return await directories.with_attributes(self._caller, place.found.gfid)
 
     async def walk(
-        self, path: AnyStr | os.PathLike[AnyStr], topdown: bool = True
+        self,
+        path: AnyStr | os.PathLike[AnyStr],
+        topdown: bool = True,
+        onerror: Callable[[OSError], object] | None = None,
     ) -> AsyncIterator[tuple[AnyStr, list[AnyStr], list[AnyStr]]]:
         """(directory, names of directories, other names) for every directory of the tree, as `os.walk`. Top down, the
-        caller may remove names from the second, and the walk skips these directories. Symlinks are not followed."""
-        todo: list[tuple[AnyStr, list[AnyStr] | None, list[AnyStr]]] = [(os.fspath(path), None, [])]
+        caller may remove names from the second, and the walk skips these directories. Symlinks are not followed.
+
+        A directory below `path` that has vanished meanwhile is passed over. Unlike in `os.walk`, any other error is
+        raised: a part of a tree must not be taken for the whole. `onerror` gets every error instead, and unless it
+        raises, the walk goes on without that directory.
+        """
+        async with aclosing(self._walk(path, topdown, onerror is not None)) as steps:
+            async for step in steps:
+                if not isinstance(step, OSError):
+                    yield step
+                elif onerror is not None:
+                    onerror(step)
+
+    async def _walk(
+        self, path: AnyStr | os.PathLike[AnyStr], topdown: bool, with_errors: bool
+    ) -> AsyncGenerator[tuple[AnyStr, list[AnyStr], list[AnyStr]] | OSError, None]:
+        """`with_errors`: the error of a directory that cannot be listed is a step, too."""
+        top = os.fspath(path)
+        todo: list[tuple[AnyStr, list[AnyStr] | None, list[AnyStr]]] = [(top, None, [])]
         while todo:
             above, directories, others = todo.pop()
             if directories is not None:
                 yield above, directories, others
                 continue
             directories = []
-            async for entry in self.scandir(above):
-                (directories if entry.is_dir() else others).append(entry.name)
+            try:
+                async for entry in self.scandir(above):
+                    (directories if entry.is_dir() else others).append(entry.name)
+            except OSError as error:
+                if with_errors:
+                    yield error
+                elif above == top or error.errno not in (errno.ENOENT, errno.ENOTDIR):
+                    raise
+                continue
             if topdown:
                 yield above, directories, others
             else:
@@ -249,7 +280,7 @@ class VolumeNames(VolumeAttributes):
         if not mode_bits.S_ISDIR(st.st_mode):
             raise at_path(fail(errno.ENOTDIR), self._caller.named(path))
         top = "/" if st.st_ino == ROOT_GFID.ino else os.fsdecode(path)  # a path such as `/a/..` means the root too
-        async for above, _, others in self.walk(top, topdown=False):
+        async for above, _, others in self.walk(top, topdown=False, onerror=_raise):  # what vanished may be renamed
             files = [os.path.join(above, name) for name in others]
             if self._caller.waits_for_others:
                 await side_by_side(self.unlink, files)

@@ -11,15 +11,15 @@ import io
 import logging
 import os
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Generator
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, AnyStr, Literal, TypeAlias, TypeVar, overload
 
 from volgraph.graph import Graph, State
 from volgraph.graph.futures import running_loop
 
 from .attaching import owner_of
-from .blocking import Blocking, blocking, calling_back, entering, iterating
+from .blocking import Blocking, Steps, blocking, calling_back, entering, iterating
 from .errors import OfOneProcess, StrPath
 from .file_sync import BufferedFile, FileSync, Layers, layers_above
 from .files import File
@@ -63,6 +63,23 @@ class VolumeSync(OfOneProcess, Blocking):
     @property
     def closed(self) -> bool:
         return self._closed
+
+    def walk(
+        self,
+        path: AnyStr | os.PathLike[AnyStr],
+        topdown: bool = True,
+        onerror: Callable[[OSError], object] | None = None,
+    ) -> Steps[tuple[AnyStr, list[AnyStr], list[AnyStr]]]:
+        """As `Volume.walk`. `onerror` runs in the thread that iterates, so it may use the volume."""
+
+        def each() -> Generator[tuple[AnyStr, list[AnyStr], list[AnyStr]], None, None]:
+            for step in self._walk(path, topdown, onerror is not None):
+                if not isinstance(step, OSError):
+                    yield step
+                elif onerror is not None:
+                    onerror(step)
+
+        return Steps(each())
 
     @overload
     def open(  # type: ignore[overload-overlap]
@@ -194,7 +211,7 @@ class VolumeSync(OfOneProcess, Blocking):
     access = blocking(Volume.access)
     listdir = blocking(Volume.listdir)
     scandir = iterating(Volume.scandir)
-    walk = iterating(Volume.walk)
+    _walk = iterating(Volume._walk)
     mkdir = blocking(Volume.mkdir)
     makedirs = blocking(Volume.makedirs)
     stat = blocking(Volume.stat)

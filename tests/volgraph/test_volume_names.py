@@ -83,6 +83,57 @@ async def test_walk_bottom_up_shows_a_directory_after_those_in_it(vol: Volume) -
     assert [above async for above, _, _ in vol.walk("/", topdown=False)] == ["/a/b/c", "/a/b", "/a", "/"]
 
 
+@pytest.mark.parametrize("is_file_now", [False, True])
+async def test_walk_passes_over_a_directory_that_has_vanished(scratch: Volume, is_file_now: bool) -> None:
+    await scratch.mkdir("/gone")
+    await scratch.mkdir("/stays")
+    walk = scratch.walk("/")
+    await anext(walk)
+    await scratch.rmdir("/gone")
+    if is_file_now:
+        await scratch.write_bytes("/gone", b"")
+
+    assert [above async for above, _, _ in walk] == ["/stays"]
+    with pytest.raises(FileNotFoundError):
+        await anext(scratch.walk("/none"))
+
+
+def unlistable(monkeypatch: pytest.MonkeyPatch, failing: str, code: int) -> None:
+    scan = Volume._scan
+
+    async def fails(volume: Volume, path: str) -> object:
+        if path == failing:
+            raise OSError(code, os.strerror(code), path)
+        return await scan(volume, path)
+
+    monkeypatch.setattr(Volume, "_scan", fails)
+
+
+@pytest.mark.parametrize("code", [errno.ENOTCONN, errno.EIO])
+async def test_walk_raises_other_errors_unless_onerror_takes_them(
+    scratch: Volume, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    await scratch.makedirs("/bad/below")
+    await scratch.mkdir("/good")
+    unlistable(monkeypatch, "/bad", code)
+    errors = list[OSError]()
+
+    with pytest.raises(OSError, match=os.strerror(code)):
+        _ = [step async for step in scratch.walk("/")]
+    assert [above async for above, _, _ in scratch.walk("/", False, errors.append)] == ["/good", "/"]
+    assert [step async for step in scratch.walk("/none", onerror=errors.append)] == []
+    assert [(error.errno, error.filename) for error in errors] == [(code, "/bad"), (errno.ENOENT, "/none")]
+
+
+async def test_rmtree_reports_a_directory_that_has_vanished(scratch: Volume, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It may have been renamed, and in the root no `rmdir` would notice that."""
+    await scratch.mkdir("/moved")
+    unlistable(monkeypatch, "/moved", errno.ENOENT)
+
+    with pytest.raises(FileNotFoundError):
+        await scratch.rmtree("/")
+
+
 async def test_rmtree_takes_everything_below_and_nothing_beside_or_behind_links(vol: Volume) -> None:
     await vol.makedirs("/gone/deep/deeper")
     await vol.write_bytes("/gone/deep/f", b"")

@@ -49,6 +49,22 @@ def test_every_public_method_of_the_async_classes_has_its_blocking_twin() -> Non
         assert public - set(dir(here)) - {"closed", "name"} == set()
 
 
+def test_onerror_of_a_walk_may_use_the_volume_and_may_end_the_walk() -> None:
+    with volgraph.open_sync(Memory("m")) as vol:
+        vol.mkdir("/gone")
+        seen = []
+        quiet, told = vol.walk("/"), vol.walk("/", True, lambda error: seen.append(vol.exists(error.filename)))
+        assert next(quiet) == next(told) == ("/", ["gone"], [])
+        vol.rmdir("/gone")
+
+        assert (list(quiet), list(told), seen) == ([], [], [False])
+        with pytest.raises(FileNotFoundError):
+            next(vol.walk("/gone"))
+        with pytest.raises(SystemExit):
+            next(vol.walk("/gone", onerror=sys.exit))
+        assert vol.listdir("/") == []
+
+
 def test_files_are_written_read_and_listed_without_an_event_loop() -> None:
     with volgraph.open_sync(Memory("m")) as vol:
         vol.makedirs("/a/b")
