@@ -184,6 +184,29 @@ async def test_owners_in_conflict_are_listed_until_a_person_decides(tmp_path: Pa
     assert contents(tmp_path / "a") == contents(tmp_path / "b") == {"d/new": "something that is healed", "d/x": "equal"}
 
 
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
+        (lambda vol, mode: vol.chmod("/out", mode), "its mode is 700 on a, 777 on b"),
+        (lambda vol, mode: vol.setxattr("/out", "user.tag", b"%o" % mode), "user.tag differ on a and b"),
+    ],
+    ids=["mode", "xattr"],
+)
+async def test_attributes_that_were_changed_on_each_copy_alone_are_named(tmp_path: Path, change, why: str) -> None:
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    async with mirrored(tmp_path) as vol:
+        await vol.mkdir("/out")
+    for away, mode in (("b", 0o700), ("a", 0o777)):
+        (tmp_path / away).rename(tmp_path / "away")
+        async with mirrored(tmp_path) as vol:
+            await change(vol, mode)
+        (tmp_path / "away").rename(tmp_path / away)
+
+    async with mirrored(tmp_path) as vol:
+        assert told(await vol.pending()) == {"/out": why}
+
+
 async def test_a_majority_counts_and_the_flipped_byte_is_kept_beside(tmp_path: Path, anyio_backend: str) -> None:
     for name in "abc":
         (tmp_path / name).mkdir()

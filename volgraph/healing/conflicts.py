@@ -22,7 +22,9 @@ from volgraph.graph.lazy_attrs import define, field
 from .copies import LOOKED_AT_MAX, entries_below
 
 if TYPE_CHECKING:
+    from volgraph.graph import LookedUp, Outcome
     from volgraph.translators.cluster.afr import Afr, HealReport
+    from volgraph.translators.cluster.afr.healing.notes import Seen
     from volgraph.translators.cluster.afr.healing.report import Conflict
 
 
@@ -54,14 +56,17 @@ async def _versions(afr: Afr, gfid: Gfid) -> Conflict:
     from volgraph.translators.cluster.afr.reads.inspecting import copies_of, look
     from volgraph.translators.cluster.afr.verdict import direction, stand_ins
 
-    copies = copies_of(afr.copies.keys, await look(afr, afr.copies.own_call(), Loc(gfid)))
+    outcomes = await look(afr, afr.copies.own_call(), Loc(gfid), {"list-xattr": 1})
+    copies = copies_of(afr.copies.keys, outcomes)
     contents = direction(copies, Kind.DATA, afr.copies.quorum.majority).split
     holding = {child: copy for child, copy in copies.items() if child not in stand_ins(copies)}
     whole = {child: copy for child, copy in holding.items() if not any(copy.record.incomplete)}
     parts = {child: copy for child, copy in holding.items() if copy.iatt.size}
     versions = {afr.children[child].name: copy.iatt for child, copy in (whole or parts or holding).items()}
-    why = "the versions differ" if whole else NOWHERE_WHOLE
-    return Conflict.between(why if contents else "the attributes differ", versions)
+    if contents:
+        return Conflict.between("the versions differ" if whole else NOWHERE_WHOLE, versions)
+    found = {name: each for name, each in _seen(afr, outcomes).items() if name in versions}
+    return Conflict.between(_other_attributes(afr, found) or "the attributes differ", versions)
 
 
 async def over_names(afr: Afr, marked: Collection[Gfid]) -> list[set[Gfid]]:
@@ -88,27 +93,41 @@ async def over_names(afr: Afr, marked: Collection[Gfid]) -> list[set[Gfid]]:
 async def over_attributes(afr: Afr, gfid: Gfid) -> Conflict | None:
     """How the copies of an object differ in target, owner, mode or extended attributes. None: they do not, or a heal
     can tell which copy is right."""
-    from volgraph.translators.cluster.afr.healing.comparing import difference_of_xattrs
-    from volgraph.translators.cluster.afr.healing.notes import Seen, has_all
-    from volgraph.translators.cluster.afr.healing.report import Conflict, difference
+    from volgraph.translators.cluster.afr.healing.notes import has_all
+    from volgraph.translators.cluster.afr.healing.report import Conflict
     from volgraph.translators.cluster.afr.reads.inspecting import look
 
-    keys, outcomes = afr.copies.keys, await look(afr, afr.copies.own_call(), Loc(gfid), {"list-xattr": 1})
-    found = {
+    found = _seen(afr, await look(afr, afr.copies.own_call(), Loc(gfid), {"list-xattr": 1}))
+    copies = {name: each.iatt for name, each in found.items()}
+    if why := await _other_targets(afr, copies):
+        return Conflict.between(why, copies)
+    if any(has_all(afr.copies.keys, each, found.values()) for each in found.values()):
+        return None
+    why = _other_attributes(afr, found)
+    return Conflict.between(why, copies) if why else None
+
+
+def _seen(afr: Afr, outcomes: Mapping[int, Outcome[LookedUp]]) -> dict[str, Seen]:
+    """The attributes that the children have found, by the name of each."""
+    from volgraph.translators.cluster.afr.healing.notes import Seen
+
+    return {
         afr.children[child].name: Seen(outcome.value.iatt, outcome.value.xdata or {})
         for child, outcome in sorted(outcomes.items())
         if outcome.value is not None
     }
-    copies = {name: each.iatt for name, each in found.items()}
-    if why := await _other_targets(afr, copies):
-        return Conflict.between(why, copies)
-    if any(has_all(keys, each, found.values()) for each in found.values()):
-        return None
+
+
+def _other_attributes(afr: Afr, found: Mapping[str, Seen]) -> str:
+    """How the copies of one object differ in owner, mode or extended attributes; "" if they do not."""
+    from volgraph.translators.cluster.afr.healing.comparing import difference_of_xattrs
+    from volgraph.translators.cluster.afr.healing.report import difference
+
     for (one, first), (two, second) in pairwise(found.items()):
         why = difference(one, first.iatt, two, second.iatt)
-        if why := why or difference_of_xattrs(keys, one, first.xattrs, two, second.xattrs):
-            return Conflict.between(why, copies)
-    return None
+        if why := why or difference_of_xattrs(afr.copies.keys, one, first.xattrs, two, second.xattrs):
+            return why
+    return ""
 
 
 async def _other_targets(afr: Afr, copies: Mapping[str, Iatt]) -> str:
