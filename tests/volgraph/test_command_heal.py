@@ -218,6 +218,27 @@ def test_versions_that_were_kept_are_listed_and_removed(run: Run, tmp_path: Path
     assert sorted(os.listdir(tmp_path / "a/tree")) == ["x", "x.conflict-of-interest.txt", "x.txt"]
 
 
+def test_a_version_without_a_file_is_said_to_be_perhaps_the_only_copy(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"x.conflict-b-2025-12-31": "work"})
+    assert run("cp", "x.conflict-b-2025-12-31", "m.vol:/")[0] == 0
+    only = "there is no file /x, so this may be the only copy"
+
+    listed = run("heal", "--versions", "m.vol")[1]
+    assert f"4 bytes, {only}  " in listed
+    assert "To remove them all, 1 of them without a file and perhaps the only copy: " in listed
+    assert "newer" not in listed
+    warning, discarded, _ = run("heal", "--versions", "--discard", "m.vol")[1].splitlines()
+    assert warning == f"discarding   /x.conflict-b-2025-12-31  {only}"
+    assert discarded.startswith("discarded    /x.conflict-b-2025-12-31  4 bytes")
+
+
+def test_a_file_in_conflict_is_not_said_to_be_missing_beside_its_version(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {f"{copy}/x.conflict-b-2025-12-31": "work" for copy in "ab"} | {"a/x": "a file", "b/x/y": "not one"})
+    run("heal", "--verify", "m.vol")
+
+    assert "4 bytes, its file cannot be read (Input/output error)  " in run("heal", "--versions", "m.vol")[1]
+
+
 def test_a_command_that_decides_more_than_its_line_says_so(run: Run, tmp_path: Path) -> None:
     put(tmp_path, {f"{copy}/photos/{number}": f"on {copy}" for copy in "ab" for number in range(6)})
     put(tmp_path, {f"{copy}/photos/old/x": f"on {copy}" for copy in "ab"})

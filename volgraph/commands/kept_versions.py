@@ -4,11 +4,13 @@ removing a version, or by putting it in the place of its file."""
 from __future__ import annotations
 
 import argparse
+import errno
 import os
 import stat
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from volgraph.graph.errors import CopiesDiffer
 from volgraph.volspec.errors import printable
@@ -28,18 +30,29 @@ if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import HealItem
     from volgraph.translators.cluster.unify.looking_over import Finding
 
+WITHOUT_FILE = "without a file and perhaps the only copy"
+
+
+class Risk(NamedTuple):
+    """Why a version may be the only copy of the latest work: as said in its line, and after a count."""
+
+    of_one: str
+    of_many: str
+
 
 async def kept_versions(args: argparse.Namespace, where: VolumePath) -> int:
     async with opened(args, where.spec) as volume, saying_what_is_meant(volume, where):
-        found, newer = await _below(volume, where.path), 0
+        found = await _below(volume, where.path)
+        risks = {path: risk for path, st in found if (risk := await _risk_of(volume, path, st))}
         for path, st in found:
             is_directory = stat.S_ISDIR(st.st_mode)
             size = "directory" if is_directory else f"{st.st_size:,} byte{'' if st.st_size == 1 else 's'}"
-            if not (args.discard or is_directory) and await _is_newer(volume, path, st):
-                newer += 1
-                size += ", newer than its file"
             if args.discard:
+                if path in risks and risks[path].of_many == WITHOUT_FILE:
+                    print(printable(f"{'discarding':11}  {name_of(path)}  {risks[path].of_one}"), flush=True)
                 await (volume.rmtree(path) if is_directory else volume.unlink(path))
+            elif path in risks:
+                size += f", {risks[path].of_one}"
             about = f"{size}  {when(st.st_mtime_ns // 10**9)}"
             print(printable(f"{'discarded' if args.discard else 'kept':11}  {name_of(path)}  {about}"))
         version = next((path for path, st in found if not stat.S_ISDIR(st.st_mode)), "")
@@ -50,7 +63,7 @@ async def kept_versions(args: argparse.Namespace, where: VolumePath) -> int:
     words = SpecWords(where.spec, spec_options_of(args))
     print(f"{len(found):,} {'discarded' if args.discard else 'kept'}")
     if found and not args.discard:
-        print(*_advice(found, newer, file, own_name, where, words), sep="\n")
+        print(*_advice(found, risks.values(), file, own_name, where, words), sep="\n")
     for line in found_lines([each for each in strays if versions_among([each])], words):
         print(line)  # a cluster/unify shows what a mirror below it has kept from its next heal on
     return 0
@@ -58,7 +71,7 @@ async def kept_versions(args: argparse.Namespace, where: VolumePath) -> int:
 
 def _advice(
     found: Sequence[tuple[str, os.stat_result]],
-    newer: int,
+    risks: Iterable[Risk],
     file: str,
     own_name: str,
     where: VolumePath,
@@ -76,8 +89,9 @@ def _advice(
         yield f"A directory may have files that are nowhere else. To keep it, give it a name of its own: {keep}"
     yield f"To remove one: {words.command('rm', *['-r'] * (not files), path=(files or directories)[0])}"
     remove_all = words.command("heal", "--versions", "--discard", path=where.path if where.path != "/" else "")
-    risks = f", {newer:,} of them newer than the file" * bool(newer) + ", directories too" * bool(directories)
-    yield f"To remove them all{risks}: {remove_all}"
+    counts = Counter(risk.of_many for risk in risks)
+    at_risk = "".join(f", {count:,} of them {what}" for what, count in counts.items())
+    yield f"To remove them all{at_risk}{', directories too' * bool(directories)}: {remove_all}"
 
 
 async def _free_name_for(volume: Volume, directory: str) -> str:
@@ -91,12 +105,18 @@ async def _free_name_for(volume: Volume, directory: str) -> str:
     return f"{name}-{number}"
 
 
-async def _is_newer(volume: Volume, version: str, st: os.stat_result) -> bool:
-    """Than the file beside which it was kept: then it may be the only copy of the latest work."""
+async def _risk_of(volume: Volume, version: str, st: os.stat_result) -> Risk | None:
+    """None for a directory, and if the file beside which the version was kept is at least as new."""
+    if stat.S_ISDIR(st.st_mode):
+        return None
     try:
-        return st.st_mtime_ns > (await volume.lstat(await _real_file_of(volume, version))).st_mtime_ns
-    except OSError:  # the file was removed
-        return True
+        file = await volume.lstat(await _real_file_of(volume, version))
+    except FileNotFoundError:
+        return Risk(f"there is no file {name_of(_file_of(version))}, so this may be the only copy", WITHOUT_FILE)
+    except OSError as error:
+        why = os.strerror(error.errno or errno.EIO)
+        return Risk(f"its file cannot be read ({why})", "beside a file that cannot be read")
+    return Risk("newer than its file", "newer than the file") if st.st_mtime_ns > file.st_mtime_ns else None
 
 
 def _file_of(version: str) -> str:
