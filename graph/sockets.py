@@ -62,6 +62,8 @@ class Sockets:
                 _, connection = await loop.create_unix_connection(made, host)
             else:
                 _, connection = await loop.create_connection(made, host, port)
+            if connection.is_to_itself:
+                raise fail(errno.ECONNREFUSED)
             return connection
         except OSError as error:
             if (code := _errno_of(error)) is None:
@@ -124,6 +126,7 @@ class LoopConnection(asyncio.BufferedProtocol):
         self._error: OSError | None = None
         self._fd = -1
         self.peer = ""
+        self.is_to_itself = False
         self.process: Peer | None = None
 
     # --- what the loop calls -----------------------------------------------------------------------------------------
@@ -140,7 +143,13 @@ class LoopConnection(asyncio.BufferedProtocol):
             host, port = (self._transport.get_extra_info("peername") or ("gone", 0))[:2]
             self.peer = f"{host}:{port}"
             if socket is not None:
+                from .self_connection import reset_if_to_itself  # a volume without servers never needs it
+
                 keep_alive(socket)
+                if self._accept is None and reset_if_to_itself(socket):
+                    self.is_to_itself, self._receiver = True, None  # `connect` raises: no connection is lost
+                    self._transport.abort()
+                    return
         self._transport.set_write_buffer_limits(MUCH_UNSENT, LITTLE_UNSENT)
         if self._accept is not None:
             self._receiver = self._accept(self)

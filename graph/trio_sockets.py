@@ -22,6 +22,7 @@ from .network import (
     Receiver,
 )
 from .peers import Peer, peer_of
+from .self_connection import reset_if_to_itself
 from .types import Buffer
 from .unix_sockets import is_path, listening
 
@@ -32,6 +33,9 @@ BACKLOG = 128
 
 async def connect(host: str, port: int, receiver: Receiver) -> Connection:
     stream = await trio.open_unix_socket(host) if is_path(host) else await trio.open_tcp_stream(host, port)
+    if not is_path(host) and reset_if_to_itself(stream.socket):
+        stream.socket.close()
+        raise fail(errno.ECONNREFUSED)
     connection = TrioConnection(stream.socket)
     connection.begin(receiver)
     return connection

@@ -1,5 +1,6 @@
 """The network of production, on every event loop."""
 
+import asyncio
 import errno
 import os
 import socket
@@ -307,6 +308,35 @@ async def test_a_port_that_nobody_listens_on_is_refused() -> None:
         port = taken.getsockname()[1]
     with pytest.raises(ConnectionRefusedError, match=r"Connection refused$"):
         await Sockets().connect("127.0.0.1", port, Ear())
+
+
+async def test_a_connection_to_itself_is_refused_and_leaves_the_port_free(
+    anyio_backend_name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The system may give a client the very port that it asks for, if nobody listens there."""
+    own, ear = socket.socket(), Ear()
+    own.bind(("127.0.0.1", 0))
+    address = own.getsockname()
+    own.connect(address)
+    if anyio_backend_name == "trio":
+        import trio
+
+        async def opened(*_: object) -> trio.SocketStream:
+            return trio.SocketStream(trio.socket.from_stdlib_socket(own))
+
+        monkeypatch.setattr(trio, "open_tcp_stream", opened)
+    else:
+        loop = asyncio.get_running_loop()
+        create = loop.create_connection
+        monkeypatch.setattr(loop, "create_connection", lambda made, *_: create(made, sock=own))
+
+    with pytest.raises(ConnectionRefusedError, match=r"Connection refused$"):
+        (await Sockets().connect(*address, ear)).close()
+    await anyio.lowlevel.checkpoint()
+
+    with socket.socket() as server:
+        server.bind(address)
+    assert ear.lost_with == []
 
 
 def test_of_several_addresses_that_refuse_the_errno_is_found() -> None:
