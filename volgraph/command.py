@@ -6,18 +6,18 @@ the command.
 
 from __future__ import annotations
 
-import argparse
+# Only what `import volgraph` has loaded already. All else is imported below `main`, where Ctrl-C ends quietly.
 import os
-import signal
 import sys
 from collections.abc import Sequence
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING
 
-from .commands import COMMANDS, OTHER_NAMES, collector
-from .commands.parser import CommandParser, OneLineParser, close_to
-from .commands.streams import open_streams
+if TYPE_CHECKING:
+    import argparse
 
+INTERRUPTED = 130
+"""128 + SIGINT"""
 ABOUT = "Mirror, serve and heal directories. A spec, which is a text file, says which ones, and how they are combined."
 EPILOG = (
     "SPEC is the path of a spec, or gluster://HOST[:PORT]/ID, which fetches one from a server. SPEC:/path is a path"
@@ -27,6 +27,16 @@ EPILOG = (
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command. Returns the exit status."""
+    try:
+        return _run(argv)
+    except KeyboardInterrupt:
+        return INTERRUPTED
+
+
+def _run(argv: Sequence[str] | None) -> int:
+    from .commands import collector
+    from .commands.streams import open_streams
+
     if argv is None:
         collector.pause()
     open_streams()
@@ -40,8 +50,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         code = args.run(args)
         sys.stdout.flush()
-    except KeyboardInterrupt:
-        return 128 + signal.SIGINT
     except Exception as error:
         return _failed(error)
     return int(code or 0)
@@ -49,8 +57,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
     """For a command that is asked for, only its own module is imported: all together take a fifth of a second."""
+    from .commands import COMMANDS, OTHER_NAMES
+    from .commands.parser import CommandParser, OneLineParser, ShowVersion, close_to
+
     parser = OneLineParser(prog="volgraph", description=ABOUT, epilog=EPILOG)
-    parser.add_argument("--version", action=_Version, nargs=0, help="show the version and exit")
+    parser.add_argument("--version", action=ShowVersion, nargs=0, help="show the version and exit")
     commands = parser.add_subparsers(
         title="commands", metavar="COMMAND", required=True, prog="volgraph", parser_class=CommandParser
     )
@@ -65,16 +76,6 @@ def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
         for name, command in COMMANDS.items():
             commands.add_parser(name, help=command.help)
     return parser
-
-
-class _Version(argparse.Action):
-    """Reads the version only for --version: reading it takes longer than the rest of the command line."""
-
-    def __call__(self, parser: argparse.ArgumentParser, *ignored: Any) -> None:
-        from . import __version__
-
-        print(f"volgraph {__version__}")
-        parser.exit()
 
 
 def _failed(error: Exception) -> int:

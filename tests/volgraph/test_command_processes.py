@@ -309,3 +309,25 @@ def test_a_command_that_works_without_a_copy_says_so_in_one_line(mirror_folder: 
 
     (line,) = run(*command).splitlines()
     assert line.startswith("mirror works without b: ")
+
+
+INTERRUPTED_AT_IMPORT = """
+import signal, sys
+
+def interrupt(event, args):
+    if event == "import" and args[0] == sys.argv[1]:
+        signal.raise_signal(signal.SIGINT)
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+sys.addaudithook(interrupt)
+from volgraph.command import main
+sys.exit(main(["status", "m.vol"]))
+"""
+
+
+@pytest.mark.parametrize("module", ["argparse", "volgraph.commands", "volgraph.graph"])
+def test_ctrl_c_while_a_command_is_loaded_ends_it_quietly(module: str, tmp_path: Path) -> None:
+    program = [sys.executable, "-c", INTERRUPTED_AT_IMPORT, module]
+    done = subprocess.run(program, cwd=tmp_path, capture_output=True, text=True)
+
+    assert (done.returncode, done.stdout, done.stderr) == (130, "", "")

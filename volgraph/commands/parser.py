@@ -74,3 +74,13 @@ def close_to(word: str, known: Collection[str]) -> str:
     plain = {each.lstrip("-"): each for each in known if len(each) > 2}
     found = get_close_matches(word.lstrip("-"), plain, 1)
     return f": did you mean {plain[found[0]]}?" if found else ""
+
+
+class ShowVersion(argparse.Action):
+    """Reads the version only for --version: reading it takes longer than the rest of the command line."""
+
+    def __call__(self, parser: argparse.ArgumentParser, *ignored: object) -> None:
+        from .. import __version__
+
+        print(f"volgraph {__version__}")
+        parser.exit()
