@@ -34,7 +34,7 @@ from volgraph.graph import ROOT_GFID
 from volgraph.graph.last_equal import Equality, Look
 from volgraph.healing import forget
 from volgraph.translators import Afr, Posix
-from volgraph.translators.cluster.afr.healing import counted_edits, edits
+from volgraph.translators.cluster.afr.healing import comparing, counted_edits, edits
 from volgraph.translators.cluster.afr.reads import without_gfid
 from volgraph.translators.storage import last_equal
 from volgraph.translators.storage.posix.last_equal import FILE_NAME
@@ -503,3 +503,34 @@ def test_a_file_that_was_saved_anew_is_examined_while_its_comparison_waits(a: Pa
         with pytest.raises(OSError, match="Input/output error"):
             vol.rename("/other", "/x")
     assert (files(a)["x"], files(b)["x"]) == (b"old", b"new")
+
+
+def new_on_each(a: Path, b: Path, on_a: bytes, on_b: bytes, times_ns: tuple[int, int]) -> None:
+    synced(a, b)
+    for disk, data, ns in zip((a, b), (on_a, on_b), times_ns, strict=True):
+        in_place(disk / "x", data)
+        os.utime(disk / "x", ns=(1_600_000_000 * 10**9 + ns,) * 2)
+
+
+@pytest.mark.parametrize(("at", "later_ns"), [(0, 0), (199_999, 0), (100_000, 4_000_000), (100_000, 1_500_000_000)])
+def test_two_new_files_of_one_name_and_size_are_a_conflict(a: Path, b: Path, at: int, later_ns: int) -> None:
+    one, other = bytes(200_000), (bytes(at) + b"!").ljust(200_000, b"\0")
+    new_on_each(a, b, one, other, (123, 123 + later_ns))
+    with mirror(a, b) as vol:
+        with pytest.raises(OSError, match="Input/output error"):
+            vol.unlink("/x")
+        assert conflicts(vol.heal()) == ["/x"]
+    assert (files(a), files(b)) == ({"x": one}, {"x": other})
+
+
+@pytest.mark.parametrize("copied_ns", [1_234_567_891, 1_230_000_000, 2_000_000_000], ids=["cp -a", "exFAT", "FAT"])
+def test_a_caller_does_not_wait_until_all_of_a_copied_file_is_read(
+    a: Path, b: Path, copied_ns: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    new_on_each(a, b, bytes(200_000), bytes(200_000), (1_234_567_891, copied_ns))
+    read, checksums = [], comparing.range_checksums
+    monkeypatch.setattr(comparing, "range_checksums", lambda *args: read.append(args[-1]) or checksums(*args))
+    with mirror(a, b) as vol:
+        vol.stat("/x")
+        vol.stat("/x")
+    assert read == [64 << 10] * 2

@@ -192,8 +192,8 @@ class Copies:
     """Long files that a person has renamed on some copies, so that they have several names. They cannot be written
     until a heal has made a file of its own for each name."""
     saved_anew: set[Gfid] = field(init=False, factory=set)
-    """Files that a person has saved anew on a copy. A heal has given the new one the old gfid, and has not compared the
-    copies yet."""
+    """Files that a person has saved anew on a copy, or put on several. A heal or a lookup has given them one gfid, and
+    has not compared the copies yet."""
     _owners: Iterator[int] = field(init=False, factory=lambda: itertools.count(1))
 
     def __attrs_post_init__(self) -> None:

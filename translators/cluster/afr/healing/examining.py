@@ -39,17 +39,25 @@ from .unreadable import CANNOT_READ, unreadable_copies
 
 PAUSE_SHARE = 0.2
 """The pause after each piece, as a share of the time that it took to read the piece."""
+END_BYTES = 64 << 10
+"""So much of each end of a file is read to see whether two files of one size and time are copies of each other."""
+TICKS_NS = (1, 100, 1000, 10**7, 10**9, SAME_TIME_NS)
+"""File systems and programs that copy files round a time to one of these."""
 
 
 async def examine_contents(healing: Healing, quick: bool = False) -> None:
     """Compare the bytes of a file. Its lock must be held, because one copy is longer than the others for a moment
     during every write.
 
-    `quick` is for a caller that waits. Then files of equal size and time count as equal. Long files of different sizes
-    are not read: if the bricks remember nothing of them, the shorter ones are blamed, and the heal reads them later.
+    `quick` is for a caller that waits. Then files of equal size and time count as equal; if they have only just got one
+    gfid, `_seem_copied` has to agree. Long files of different sizes are not read: if the bricks remember nothing of
+    them, the shorter ones are blamed, and the heal reads them later.
     """
     iatts = {child: copy.iatt for child, copy in healing.copies.items()}
-    if len(iatts) < 2 or healing.marked(Kind.DATA) or (quick and _seem_alike(iatts)):
+    if len(iatts) < 2 or healing.marked(Kind.DATA):
+        return
+    is_new = healing.gfid in healing.afr.copies.saved_anew
+    if quick and _seem_alike(iatts) and (not is_new or await _seem_copied(healing, iatts)):
         return
     longest = max(iatts, key=lambda child: iatts[child].size)
     shorter = {child for child, iatt in iatts.items() if iatt.size < iatts[longest].size}
@@ -151,6 +159,25 @@ def may_hide_an_edit(healing: Healing) -> bool:
 def _seem_alike(iatts: Mapping[int, Iatt]) -> bool:
     times = [iatt.mtime_ns for iatt in iatts.values()]
     return len({iatt.size for iatt in iatts.values()}) == 1 and max(times) - min(times) <= SAME_TIME_NS
+
+
+async def _seem_copied(healing: Healing, iatts: Mapping[int, Iatt]) -> bool:
+    """Do files of one size look as `cp -a` leaves them: with one time, and equal at both ends? The rest is not read, or
+    the first listing of two full disks would read all that is on them."""
+    first = iatts[min(iatts)]
+    if not all(_is_one_time(first.mtime_ns, iatt.mtime_ns) for iatt in iatts.values()):
+        return False
+    length = min(first.size, END_BYTES)
+    for offset in sorted({0, first.size - length}) if length else ():
+        sums = await sums_of_piece(healing.afr, healing.call, iatts, iatts, offset, length)
+        if len(set(sums.values())) > 1:
+            return False
+    return True
+
+
+def _is_one_time(one: int, two: int) -> bool:
+    """Are two times equal, or is one the other, rounded?"""
+    return any(abs(one - two) < tick and 0 in (one % tick, two % tick) for tick in TICKS_NS)
 
 
 async def mark_conflict(healing: Healing) -> None:

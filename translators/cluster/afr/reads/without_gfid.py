@@ -49,7 +49,9 @@ async def give_gfid(
                 if is_old or any(copy.record.pending[child][Kind.DATA] for copy in blaming.values()):
                     await owe_contents(afr, own, Gfid(wanted), child, blaming)
             outcomes = await look(afr, call, loc, {**(asked or {}), "gfid-req": wanted})
-    found = [outcome.value.iatt for outcome in outcomes.values() if outcome.value is not None]
+            found = [outcome.value.iatt for outcome in outcomes.values() if outcome.value is not None]
+            if nameless and len(found) > 1 and all(iatt.is_file for iatt in found):
+                afr.copies.saved_anew.add(found[0].gfid)  # one name does not make them copies of each other
     refusing = [child for child in saved if child in outcomes and outcomes[child].errno == errno.ENODATA]
     if refusing and found and found[0].is_file and call.pid >= 0:
         await _settle_backup(afr, loc, found[0], refusing[0])
