@@ -4,6 +4,7 @@ import os
 import shutil
 import time
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -25,8 +26,9 @@ from tests.acceptance.copies.histories import (
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.graph.whole_listing import entries_of
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr.healing import crawl
+from volgraph.translators.cluster.afr.healing import crawl, nameless
 from volgraph.translators.cluster.afr.healing.deadlocks import way_up
+from volgraph.translators.cluster.afr.reads import listing
 from volgraph.translators.storage.posix.brick import Brick
 from volgraph.translators.storage.posix.missed_record import RecordOnDisk
 
@@ -705,3 +707,32 @@ def test_a_file_that_one_copy_has_written_and_the_other_renamed(a: Path, b: Path
         with vol.open("/y", "ab") as file:
             file.write(b"!")
     assert healed(a, b) == {"y": b"new and longer!"}
+
+
+@pytest.mark.parametrize("after", ["the walk has listed it", "the heal has listed it", "the heal has looked at it"])
+def test_a_new_file_that_is_renamed_on_its_disk_stops_no_heal(
+    a: Path, b: Path, after: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As a download is when it is complete."""
+    synced(a, b, old=b"old")
+    (a / "x.part").write_bytes(b"x")
+    (a / "y").write_bytes(b"y")
+    module = listing if "walk" in after else nameless
+    step = "attributes_of" if "looked" in after else "entries_of"
+    real = getattr(module, step)
+
+    async def then_renamed(child, call, where, **how):
+        found = await real(child, call, where, **how)
+        if step == "entries_of" or where.name == b"x.part":
+            with suppress(FileNotFoundError):
+                (a / "x.part").rename(a / "x")
+        return found
+
+    with mirror(a, b) as vol:
+        monkeypatch.setattr(module, step, then_renamed)
+        if module is listing:
+            (afr,) = vol.graph.find(Afr)
+            assert len(vol._portal.call(listing.inside, afr.children[0], Call(), ROOT_GFID)) == 1
+        assert heal(vol, full=True).clean
+        assert (b / "y").read_bytes() == b"y"
+    assert healed(a, b, full=True) == {"old": b"old", "x": b"x", "y": b"y"}

@@ -71,6 +71,8 @@ class Adoption:
                     continue
                 try:
                     iatt = entry.iatt or await attributes_of(healing.child(child), healing.call, place)
+                except FileNotFoundError:
+                    continue  # a program on the disk itself has renamed or removed it since
                 except OSError as error:
                     if error.errno not in DAMAGED:
                         raise
@@ -178,11 +180,11 @@ class Adoption:
 
     async def _give(self, child: int, name: bytes, gfid: Gfid) -> Iatt | None:
         """Have a brick give this gfid to what stands at a name. None: the brick refuses, as another object there has
-        it."""
+        it; or a program on the disk itself has taken the name away."""
         asking = self.healing.call.with_xdata({"gfid-req": gfid})
         try:
             return (await self.healing.child(child).lookup(asking, Loc(parent=self.healing.gfid, name=name))).iatt
         except OSError as error:
-            if error.errno == errno.ENODATA:
+            if error.errno in (errno.ENODATA, errno.ENOENT):
                 return None
             raise

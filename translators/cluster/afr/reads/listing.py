@@ -41,8 +41,8 @@ async def inside(child: Translator, call: Call, gfid: Gfid) -> list[Iatt]:
 async def list_all(
     child: Translator, call: Call, gfid: Gfid, needs_all: bool = False
 ) -> list[tuple[bytes, Iatt | None]]:
-    """All names of a directory, with their attributes. These are None for an object that has no gfid yet, and for a
-    damaged one, unless the caller `needs_all`."""
+    """All names of a directory, with their attributes. These are None for an object that has no gfid yet, for one that
+    a program on the disk itself takes away meanwhile, and for a damaged one, unless the caller `needs_all`."""
     found = list[tuple[bytes, Iatt | None]]()
     for entry in await entries_of(child, call, gfid, attributes=True):
         iatt = entry.iatt
@@ -50,7 +50,7 @@ async def list_all(
             try:
                 iatt = await attributes_of(child, call, Loc(parent=gfid, name=entry.name))
             except OSError as error:
-                if needs_all or error.errno not in DAMAGED:
+                if needs_all or error.errno not in (*DAMAGED, errno.ENOENT):
                     raise
         found.append((entry.name, iatt))
     return found
