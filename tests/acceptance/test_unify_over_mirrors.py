@@ -155,15 +155,16 @@ def test_a_mirror_is_drained_once_its_dead_disk_is_forgotten(run: Run) -> None:
 
 @pytest.mark.parametrize("command", ["drain home.vol twice", "balance --fewer-copies home.vol"])
 def test_a_file_whose_copies_differ_unseen_stays_on_its_mirror(run: Run, command: str) -> None:
+    end = b"." * (64 << 10)  # the first lookup compares so much
     for disk, data in (("red", b"G#OD"), ("blue", b"GOOD")):
-        Path(disk, "letter.txt").write_bytes(data)
+        Path(disk, "letter.txt").write_bytes(end + data + end)
         os.utime(Path(disk, "letter.txt"), (10**9, 10**9))
     assert run("heal", "--adopt", "home.vol")[0] == 0
 
     status, told = run(*command.split())
     assert status == 1
     assert "/letter.txt  (its copies on twice differ" in told
-    assert Path("blue/letter.txt").read_bytes() == b"GOOD"
+    assert Path("blue/letter.txt").read_bytes() == end + b"GOOD" + end
     assert "source=blue" in run("heal", "home.vol")[1]
 
 
