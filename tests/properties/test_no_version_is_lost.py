@@ -7,6 +7,7 @@ state; heals are killed half-way. Every content is written once, so that each ve
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import shutil
@@ -20,7 +21,7 @@ from typing import Any
 import anyio
 import attrs
 import pytest
-from hypothesis import given, note, settings
+from hypothesis import example, given, note, settings
 from hypothesis import strategies as st
 
 import volgraph
@@ -294,7 +295,12 @@ async def ended(world: World) -> None:
         while out := kept_out(graph):
             copy = max(out)
             note(f"accept {copy}: {out}")
-            await accept(graph, copy)
+            try:
+                await accept(graph, copy)
+            except OSError as error:  # each disk has begun a mirror of its own: do as the message says
+                if error.errno != errno.ENOTEMPTY:
+                    raise
+                await accept(graph, copy, join=True)
             await afr.known.quiet()
     vol = await world.opened()
     for _ in range(8):
@@ -369,6 +375,7 @@ def test_no_version_is_lost(copies: str, monkeypatch: pytest.MonkeyPatch) -> Non
 
     @settings(max_examples=50)
     @given(steps_over(copies))
+    @example([(leave_out, "a"), (write, "x"), (leave_out, "b")])
     def histories(steps: list[tuple[Any, ...]]) -> None:
         anyio.run(play, copies, steps)
 
