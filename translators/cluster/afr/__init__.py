@@ -111,6 +111,7 @@ healing: how copies become equal again
     resolving            decides between versions, as a person says
     keeping, whereabouts    keep a person's version under another name
     renamed_files        what a person has renamed on a disk that was away is not overwritten
+    archives             what was moved away on one copy is not destroyed by changes at its old name on another
     versions             where such versions are, so that a person hears of them
     below                heals split-brain in an afr below, where another child is right
     power_loss           heals suspects
