@@ -139,7 +139,7 @@ async def test_disks_and_report_are_those_of_a_heal_by_fops(tmp_path, monkeypatc
     assert quick == await healed(tmp_path / "by fops")
 
 
-def test_an_ordinary_user_heals_files_that_are_closed_to_their_owner(named):
+def test_an_ordinary_user_heals_files_that_are_closed_to_their_owner(named, tmp_path):
     async def work(vol):
         await files_of_all_kinds(vol)
         await vol.chmod("/d/tagged", 0o444)
@@ -152,6 +152,8 @@ def test_an_ordinary_user_heals_files_that_are_closed_to_their_owner(named):
             await vol.chmod("/d/plain", 0o600)
         return on_disk(folder / "a") == on_disk(folder / "b") and b"read-only" in named
 
+    anyio.run(main, tmp_path)  # loads modules that the ordinary user may not be able to read
+    named.clear()
     with users_folder() as folder:
         assert in_a_process_of_its_own(lambda: str(anyio.run(main, folder))) == "True"
 
