@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.turns import leave_to_the_rest
+from tests.turns import leave_to_the_rest, skip_if_too_late, turn_of
 from volgraph.graph.disk import Disk
 
 # No deadlines: a busy machine is not a wrong program. `ci` derandomizes, so that a verdict depends on the
@@ -24,6 +24,15 @@ settings.register_profile("soak", _patient, max_examples=5000, print_blob=True)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "dev"))
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--further-cases-until",
+        type=float,
+        metavar="SECONDS_SINCE_1970",
+        help="run the further cases of long tests last, and name those that have not begun by then (tests/turns.py)",
+    )
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
     """Imported modules and collected tests stay to the end. Searching them for garbage would take a quarter of the time
@@ -33,6 +42,7 @@ def pytest_collection() -> Iterator[None]:
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(10_000)  # at Python's 700, a twentieth of the time goes into objects that are still in use
         gc.enable()
 
 
@@ -95,8 +105,23 @@ def anyio_backend(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-@pytest.hookimpl(tryfirst=True)  # before pytest chooses by mark
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
+    """Marks are set before pytest chooses by them, and the order after pytest has sorted by fixtures."""
+    leave_trio_to_soak(items)
+    leave_to_the_rest(items)
+    yield
+    if config.option.further_cases_until is not None:
+        items.sort(key=turn_of)
+
+
+@pytest.hookimpl(tryfirst=True)  # before any fixture is set up
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if (until := item.config.option.further_cases_until) is not None:
+        skip_if_too_late(item, until)
+
+
+def leave_trio_to_soak(items: list[pytest.Item]) -> None:
     """`make test` runs every test on asyncio, and one in six on trio as well. `make soak` runs the others on trio."""
     names = {item.nodeid for item in items}
     for item in items:
@@ -105,7 +130,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         number = zlib.crc32(item.nodeid.encode())  # by its name, so that it is always the same sixth
         if is_second and not always_on_both(item) and number % 6:
             item.add_marker(pytest.mark.soak)
-    leave_to_the_rest(items)
 
 
 def always_on_both(item: Any) -> bool:
