@@ -87,7 +87,9 @@ class Stood:
 
     def joined(self, other: Stood) -> Stood:
         """What two witnesses say. The work of the volume itself comes first, and then an object before none."""
-        if other == self or (self.gfid == other.gfid and other.changed is None and self._has_state_of(other)):
+        if other is self or other == self:
+            return self
+        if self.gfid == other.gfid and other.changed is None and self._has_state_of(other):
             return self
         first, second = (other, self) if other.is_ours or self == NOTHING else (self, other)
         if first.gfid == second.gfid and min(first.size, second.size) >= 0 and first.changed is None:
@@ -148,8 +150,8 @@ class Stood:
     def text(self) -> str:
         """A short text, with the time in milliseconds. Bricks keep it in a symlink: one of 60 characters takes a block
         on ext4, and 100 times as long to remove."""
-        if self in _SHORT:
-            return _SHORT[self]
+        if self.gfid == NULL_GFID and (short := _SHORT.get(self)):
+            return short
         text = _text(self.gfid, self.size, self.mtime_ns)
         return text if self.changed is None else f"{text}:{self.changed[0]:x}:{self.changed[1] // _MS:x}"
 

@@ -153,6 +153,23 @@ class LockTable:
         self._wait(queue, lock, answer, Locked(flock))
         return answer
 
+    # --- for a healer in this process, which locks thousands of files ------------------------------------------------
+
+    def hold_free(self, gfid: Gfid, lock: Lock) -> None:
+        """As `inodelk`, for an object that has no such lock in any domain. EAGAIN it has one; ENOLCK."""
+        if gfid in self._inodes:
+            raise fail(errno.EAGAIN, gfid)
+        self._check_room(lock)
+        queue = self._inodes[gfid] = Queue(self._inodes, gfid, self._tally)
+        queue.hold(lock)
+
+    def let_go(self, gfid: Gfid, lock: Lock) -> None:
+        """Undo `hold_free`. The lock may be gone already: a brick that was down has forgotten it."""
+        queue = self._inodes.get(gfid)
+        if queue is not None and lock in queue.held:
+            queue.let_go(queue.held.index(lock))
+            self._settle(queue)
+
     # --- releases without an unlock ----------------------------------------------------------------------------------
 
     def release_owner(self, call: Call, gfid: Gfid) -> None:

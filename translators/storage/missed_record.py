@@ -222,13 +222,9 @@ class MissedRecord(ABC):
         self._listing = None
         return True
 
-    def forget_contents(self, gfid: Gfid, copy: str) -> None:
-        """As `forget`, for a file."""
-        parts = self._parts(gfid, b"")
-        if len(parts) > 1:
-            self.forget(gfid, copy)
-        elif copy in parts:
-            self._drop(gfid, b"")
+    def forget_contents(self, gfid: Gfid) -> None:
+        """As `forget`, for a file that is about to blame no copy any more."""
+        self._drop(gfid, b"")
 
     def removed(self, gfid: Gfid, last: Iatt | None = None) -> None:
         """The last name of an object was removed: forget what its contents were. The entries for names in a directory

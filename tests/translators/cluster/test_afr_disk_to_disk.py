@@ -313,6 +313,46 @@ async def test_a_write_during_a_sync_is_kept_and_no_old_bytes_are_read(tmp_path,
         await heals_to(vol, tmp_path, {**FILES, "f": b"FIRST"})
 
 
+@each_mode
+async def test_a_file_that_is_removed_during_the_sync_gets_no_marks(tmp_path, monkeypatch, mode):
+    """A sidecar would keep them for ever."""
+
+    async def remove():
+        gfids.append(gfid_at(bricks[0], b"f"))
+        for node in bricks:
+            folder = node.lookup(Call(), Loc(parent=ROOT_GFID, name=b"d")).value.iatt.gfid
+            await node.unlink(Call(), Loc(parent=folder, name=b"f"))
+
+    await missed(tmp_path, mode)
+    async with opened(tmp_path, mode) as vol:
+        bricks, gfids = vol.graph.top.children, []
+        during_the_sync(monkeypatch, GATHERED_SYNC_KEY, remove)
+        await heals_to(vol, tmp_path, {"g": FILES["g"]})
+        if mode == "sidecar":
+            assert [node.brick.metadata.counters(*gfids, b"") for node in bricks] == [{}, {}]
+
+
+@each_mode
+async def test_another_healer_waits_for_a_file_until_the_batch_ends(tmp_path, monkeypatch, mode):
+    def lock(kind):
+        a, domain = vol.graph.top.children[0], vol.graph.top.healing_domain
+        return a.inodelk(Call(lk_owner=b"other"), domain, Loc(gfid_at(a, b"f")), LockCommand.WAIT, Flock(kind))
+
+    async def ask():
+        asked.append(lock(LockType.WRITE))
+        assert not asked[0].settled
+
+    await missed(tmp_path, mode)
+    async with opened(tmp_path, mode) as vol:
+        asked = []
+        during_the_sync(monkeypatch, GATHERED_SYNC_KEY, ask)
+        assert (await vol.heal()).clean
+        assert asked[0].settled
+        await asked[0]
+        lock(LockType.UNLOCK)
+        await heals_to(vol, tmp_path, FILES)
+
+
 @each_sync
 async def test_a_disk_that_was_away_during_a_sync_is_not_believed(tmp_path, monkeypatch, mode, key):
     async def lose_the_bytes():

@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import filterfalse
 from typing import ClassVar
 
@@ -182,6 +182,10 @@ class InodeMetadata:
             if index_of(key) is not None and (value := self.get(gfid, at, key)) is not None:
                 found[key] = value
         return found
+
+    def together(self) -> AbstractContextManager[None]:
+        """Changes made within the context take effect all or none, if the store can do that."""
+        return nullcontext()
 
     def sync(self) -> None:
         """Bring metadata that are kept apart from the objects to the disk. May be called on any thread."""

@@ -33,6 +33,8 @@ from .spare_room import SpareRoom
 NAMES = FOLDER + b"/" + ENTRY_CHANGES.encode()
 CONTENTS = FOLDER + b"/volgraph-contents"
 _STAGED = NEW + b"/missed"
+READ_MAX = 4096
+"""So many entries are remembered. A heal reads those of a directory, and soon again to delete them."""
 
 
 @define(eq=False)
@@ -45,6 +47,8 @@ class RecordOnDisk(MissedRecord):
     spare_room: SpareRoom
     _directories: set[Gfid] = field(init=False)
     _files: set[Gfid] = field(init=False)
+    _read: dict[bytes, Parts] = field(init=False, factory=dict)
+    """By their paths, the entries that were read last."""
 
     def __attrs_post_init__(self) -> None:
         self._directories, self._files = (_gfids(self._listed(folder)) for folder in (NAMES, CONTENTS))
@@ -75,15 +79,21 @@ class RecordOnDisk(MissedRecord):
     def _parts(self, gfid: Gfid, name: bytes) -> Parts:
         if gfid not in (self._directories if name else self._files):
             return {}
+        entry = _entry(gfid, name)
+        if entry in self._read:
+            return self._read[entry]
         try:
-            text = self.disk.readlink(_entry(gfid, name), dir_fd=self.fd)
+            text = self.disk.readlink(entry, dir_fd=self.fd)
         except FileNotFoundError:
             return {}
         except OSError as error:
             if error.errno != errno.EINVAL:  # not a symlink: GlusterFS made it
                 raise
             return {EVERY_COPY: UNKNOWN}
-        return _parsed(text.decode("ascii", "replace"))
+        if len(self._read) >= READ_MAX:
+            self._read.clear()
+        parts = self._read[entry] = _parsed(text.decode("ascii", "replace"))
+        return parts
 
     def _keep(self, gfid: Gfid, name: bytes, parts: Parts) -> None:
         self.spare_room.lend(partial(self._write, gfid, name, parts), is_new=True)
@@ -91,6 +101,7 @@ class RecordOnDisk(MissedRecord):
     def _write(self, gfid: Gfid, name: bytes, parts: Parts) -> None:
         text = _text(parts)
         entry = _entry(gfid, name)
+        self._read.pop(entry, None)
         if name or gfid not in self._files:
             try:
                 self._symlink(text, entry)
@@ -128,8 +139,10 @@ class RecordOnDisk(MissedRecord):
     def _drop(self, gfid: Gfid, name: bytes) -> None:
         if gfid not in (self._directories if name else self._files):
             return
+        entry = _entry(gfid, name)
+        self._read.pop(entry, None)
         try:  # noqa: SIM105 (`suppress` takes a third as long as the system call)
-            self.disk.unlink(_entry(gfid, name), dir_fd=self.fd)
+            self.disk.unlink(entry, dir_fd=self.fd)
         except FileNotFoundError:
             pass
         if not name:
@@ -144,6 +157,7 @@ class RecordOnDisk(MissedRecord):
             self._directories.remove(gfid)
 
 
+@lru_cache(maxsize=64)
 def _folder(gfid: Gfid) -> bytes:
     return NAMES + handle_name(gfid)[5:]
 

@@ -9,22 +9,22 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from stat import S_IMODE, S_ISGID, S_ISREG
 
 from volgraph.graph import Gfid, Loc, fail
 from volgraph.graph.disk import Disk
 from volgraph.graph.lazy_attrs import define
-from volgraph.graph.missed import copy_tag
 
 from ..heal_index import INDEXES, XATTROP
 from .brick import Brick
 from .failed_calls import is_at
 from .handles import handle_name
-from .places import READ_FILE
+from .places import READ_FILE, where
 
 NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
+NO_COUNTS = bytes(12)
 
 
 @define
@@ -117,17 +117,21 @@ def discard(brick: Brick, gfid: Gfid) -> None:
             brick.index.drop(INDEXES, gfid)
 
 
-def clear_marks(brick: Brick, gfid: Gfid, marks: Mapping[str, bytes]) -> bool:
-    """Set all marks of a file to zero. False: they are not known to be `Marks.unchanged`, or the file is open, or the
-    disk is nearly full. Then an xattrop has to do it."""
-    if gfid not in brick.marks.unchanged or gfid in brick.opens or brick.spare_room.short:
-        return False
-    fd = brick.disk.open(handle_name(gfid), READ_FILE, dir_fd=brick.fd)
-    try:
-        for key, value in marks.items():
-            brick.missed.forget_contents(gfid, copy_tag(key))
-            brick.metadata.set(gfid, fd, key, bytes(len(value)))
-    finally:
-        brick.disk.close(fd)
-    brick.index.drop(INDEXES, gfid)
-    return True
+def is_as_read(brick: Brick, gfid: Gfid) -> bool:
+    """May `clear_marks` take this file? Not if its marks are not known to be `Marks.unchanged`, or it is open or
+    removed, or the disk is nearly full. Then an xattrop has to do it."""
+    is_listed = gfid in brick.index.listed[XATTROP]  # a removed file is not
+    return is_listed and gfid in brick.marks.unchanged and gfid not in brick.opens and not brick.spare_room.short
+
+
+def clear_marks(brick: Brick, files: Mapping[Gfid, Iterable[str]]) -> None:
+    """Set these marks of each file to zero. It has no others. After an error any of them may be left."""
+    for gfid in files:
+        brick.missed.forget_contents(gfid)
+    with brick.metadata.together():
+        for gfid, keys in files.items():
+            handle = where(brick.fd, handle_name(gfid))
+            for key in keys:
+                brick.metadata.set(gfid, handle, key, NO_COUNTS)
+    for gfid in files:
+        brick.index.drop(INDEXES, gfid)

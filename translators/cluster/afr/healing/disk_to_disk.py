@@ -22,9 +22,10 @@ from typing import Any
 
 import attrs
 
-from volgraph.graph import ROOT_GFID, Answers, Call, Fd, Flock, Gfid, Iatt, Loc, LockCommand, LockType, Translator, wind
+from volgraph.graph import ROOT_GFID, Answers, Call, Fd, Gfid, Iatt, Loc, Translator, wind
 from volgraph.graph.keys import GATHERED_SYNC_KEY, MARKS_FIRST_KEY
 from volgraph.graph.lazy_attrs import define, field
+from volgraph.translators.storage.lock_queue import Lock
 from volgraph.translators.storage.posix import Posix, stored_files
 from volgraph.translators.storage.posix.brick import Brick
 from volgraph.translators.storage.posix.stored_files import StoredFile
@@ -37,7 +38,6 @@ from .missing_files import MissingFile
 from .simple_files import BYTES_MAX, may_have_holes
 from .small_files import ADD, AT_ONCE, BATCH_MAX, say_it_is_ours
 
-LOCK, UNLOCK = Flock(), Flock(LockType.UNLOCK)
 SYNCED_MIN = 8
 """Fewer files are not worth the sync of step 2. They are filled later, together with those of other directories."""
 
@@ -69,12 +69,15 @@ class DiskToDisk:
     _nodes: list[Posix] = field(init=False)
     _locked: list[tuple[Posix, Gfid]] = field(init=False, factory=list)
     _call: Call = field(init=False)
+    _lock: Lock = field(init=False)
+    """Keeps other healers from a file. All files share it."""
     _began: int = field(init=False)
     """The value of `Copies.generation` at the beginning."""
 
     def __attrs_post_init__(self) -> None:
         self._nodes = [node for node in self.afr.children if isinstance(node, Posix) and node.gathers_syncs]
         self._call = attrs.evolve(self.afr.copies.own_call(), attributes=False)
+        self._lock = Lock(self.afr.healing_domain, self._call.client, self._call.lk_owner, exclusive=True)
         self._began = self.afr.copies.generation
 
     def _bricks(self) -> list[Brick]:
@@ -106,12 +109,16 @@ class DiskToDisk:
         files, made = list[CopiedFile](), set[tuple[bytes, int]]()
         try:
             for missing in some:
-                with suppress(OSError):
+                try:
                     self._build(bricks, missing, files)
+                except OSError:
+                    continue
             if files and await self._synced(apart, MARKS_FIRST_KEY) and bricks == self._bricks():
                 for file in files:
-                    with suppress(OSError):
+                    try:
                         self._name(bricks, file, made, has_waited=bool(apart))
+                    except OSError:
+                        continue
         finally:
             for file in files:
                 for child in file.nameless:
@@ -143,7 +150,7 @@ class DiskToDisk:
             file.nameless[child] = stored_files.build(bricks[child], missing.place, first, xattrs)
             marks[child] = mark
         for child in file.sources:
-            self._nodes[child].locks.inodelk(self._call, self.afr.healing_domain, gfid, LockCommand.SET, LOCK)
+            self._nodes[child].locks.hold_free(gfid, self._lock)
             self._locked.append((self._nodes[child], gfid))
         for brick in bricks:
             brick.marks.unchanged[gfid] = None
@@ -183,21 +190,42 @@ class DiskToDisk:
         """Step 4. What is not healed by then stays marked, for the heal of the file itself."""
         healed, sinks = list[CopiedFile](), {child for file in self.files for child in file.sinks}
         if await self._synced(sinks, GATHERED_SYNC_KEY) and (bricks := self._bricks()):
-            for file in self.files:
-                self.afr.copies.ask_again(file.gfid)
-                with suppress(OSError):
-                    await self._take_back(bricks, file)
-                    healed.append(file)
+            healed = await self._take_back(bricks)
         blaming = {child for file in healed for child in file.sources if file.marks[child]}
         if await self._synced(blaming, GATHERED_SYNC_KEY):
             self.healed += [HealedFile(file.gfid, file.sinks, file.sources) for file in healed]
         await self.unlock_all()
 
-    async def _take_back(self, bricks: list[Brick], file: CopiedFile) -> None:
-        """If a client has changed the file meanwhile, only what was read is subtracted. These bricks answer at once."""
-        for child, marks in file.marks.items():
-            if marks and not stored_files.clear_marks(bricks[child], file.gfid, marks):
+    async def _take_back(self, bricks: list[Brick]) -> list[CopiedFile]:
+        """Returns the files that have no mark left. The blame goes first: a new copy that is blamed must still say that
+        a heal has made it, or its bytes would count as a person's."""
+        failed = set[Gfid]()
+        for file in self.files:
+            self.afr.copies.ask_again(file.gfid)
+        for child, brick in enumerate(bricks):
+            blaming = [file for file in self.files if child in file.sources and file.marks[child]]
+            failed |= await self._take_back_on(child, brick, blaming)
+        for child, brick in enumerate(bricks):
+            new = [file for file in self.files if child in file.sinks and file.gfid not in failed]
+            failed |= await self._take_back_on(child, brick, new)
+        return [file for file in self.files if file.gfid not in failed]
+
+    async def _take_back_on(self, child: int, brick: Brick, files: list[CopiedFile]) -> set[Gfid]:
+        """Returns those that have met an error. If a client has changed a file meanwhile, only what was read is
+        subtracted. These bricks answer at once."""
+        as_read = {file.gfid: file.marks[child] for file in files if stored_files.is_as_read(brick, file.gfid)}
+        failed = set[Gfid]()
+        try:
+            if as_read:
+                stored_files.clear_marks(brick, as_read)
+        except OSError:
+            failed.update(as_read)
+        for file in [file for file in files if file.gfid not in as_read]:
+            try:
                 await self._subtract(child, file)
+            except OSError:
+                failed.add(file.gfid)
+        return failed
 
     async def _subtract(self, child: int, file: CopiedFile) -> None:
         values = {key: taken_back(unpacked(value)) for key, value in file.marks[child].items()}
@@ -221,8 +249,7 @@ class DiskToDisk:
         for node, gfid in self._locked:
             for brick in bricks:
                 brick.marks.unchanged.pop(gfid, None)
-            with suppress(OSError):  # a brick that was down has forgotten its locks
-                node.locks.inodelk(self._call, self.afr.healing_domain, gfid, LockCommand.SET, UNLOCK)
+            node.locks.let_go(gfid, self._lock)
         self._locked, self.files = [], []
 
 

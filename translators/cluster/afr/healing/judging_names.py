@@ -47,7 +47,8 @@ class Decision:
 
     def like(self, iatt: Iatt) -> bool:
         """Is this the object that is to stand there?"""
-        return self.iatt is not None and (iatt.gfid, iatt.kind) == (self.iatt.gfid, self.iatt.kind)
+        mine = self.iatt
+        return iatt is mine or (mine is not None and iatt.gfid == mine.gfid and iatt.kind == mine.kind)
 
 
 @define(eq=False)
@@ -103,7 +104,7 @@ class Judge:
     async def decide(self, name: bytes, holding: Mapping[int, Iatt]) -> Decision:
         """What is to stand at a name. `holding` is what the copies have there. The steps, in their order:
 
-        1. Every copy has the same object: it stands there.
+        1. Every copy has the same object, or a good one has a new file (`_is_new_file`): it stands there.
         2. What the volume has removed or moved away is left out (`_is_stale`), unless another copy has the same object
            there and should. If nothing is left, nothing stands there.
         3. The outcome of a change is unknown, and the good copies differ: `_decide_unknown_outcome`.
@@ -111,7 +112,7 @@ class Judge:
            becomes of the others.
         """
         iatts = list(holding.values())
-        if len(holding) == len(self.healing.members) and not conflict(iatts):
+        if self._is_new_file(name, holding) or (len(holding) == len(self.healing.members) and not conflict(iatts)):
             return Decision(iatts[0], frozenset(holding))
         competitors = await competing(self.healing.afr, self.healing.gfid, name, holding)
         stale = {child for child, iatt in holding.items() if await self._is_stale(name, child, holding)}
@@ -138,6 +139,15 @@ class Judge:
             good = good or holding
             good = {child: iatt for child, iatt in good.items() if not self.outdated(name, child)} or good
         return await self._join(name, good, holding, competitors)
+
+    def _is_new_file(self, name: bytes, holding: Mapping[int, Iatt]) -> bool:
+        """Has one good copy alone a file here, and missed no change of this name? The later steps would come to the
+        same end, but most names of a long heal are of this kind."""
+        if len(holding) != 1 or self.outcome_unknown or name.startswith(ASIDE):
+            return False
+        ((child, iatt),) = holding.items()
+        is_good = child in self.sources and child not in self.interrupted
+        return is_good and iatt.is_file and child not in self.missed.get(name, ())
 
     # --- what is stale -----------------------------------------------------------------------------------------------
 

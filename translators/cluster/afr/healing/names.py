@@ -47,6 +47,8 @@ log = logging.getLogger("volgraph.afr")
 PROBLEMS_IN_MESSAGE = 5
 STEPS_AT_ONCE = 16
 """After so many steps for single names, other tasks run."""
+QUICK_STEP = 1 / 8
+"""So much counts a step that asks no child about most names."""
 
 
 async def heal_names(healing: Healing, found: Callable[[Gfid], None]) -> bool:
@@ -164,7 +166,7 @@ class Names:
     """By name and object that has to leave it: the copies that had it there at first."""
     _beside: dict[tuple[bytes, Gfid], bytes] = field(init=False, factory=dict)
     """By name and object that is kept beside: its new name."""
-    _steps: int = field(init=False, default=0)
+    _steps: float = field(init=False, default=0)
 
     def __attrs_post_init__(self) -> None:
         self.places = Places(self.healing, self.judge.sources)
@@ -178,9 +180,10 @@ class Names:
         await self._bring_back()
         await self._drop_without_bytes()
         for name, holding in list(self.holders.items()):
-            await self._let_other_tasks_run()
+            await self._let_other_tasks_run(QUICK_STEP if len(holding) == 1 else 1)
             try:
-                await self._tell_apart(name, holding)
+                if len(holding) > 1:
+                    await self._tell_apart(name, holding)
                 self.decisions[name] = await self.judge.decide(name, holding)
             except SplitBrain as error:
                 self.undecided[name] = self.holders.pop(name)
@@ -257,7 +260,11 @@ class Names:
         """First remove what is in the way at any name. Then put what is missing there: small files whole, by the
         first of the `batches` that takes them."""
         await self._keep_chosen_trees()
-        await self._for_each(self._clear, sorted(self.holders))
+        for name in sorted(self.holders):
+            if self.healing.strays or not all(map(self.decisions[name].like, self.holders[name].values())):
+                await self._for_each(self._clear, [name])
+            else:
+                await self._let_other_tasks_run(QUICK_STEP)
         for batch in batches:
             for name, child in await batch.make(self._missing_files()):
                 self.holders[name][child] = self.holders[name][min(self.decisions[name].by)]
@@ -305,8 +312,8 @@ class Names:
         comes back is left out: it is told."""
         healing, everyone = self.healing, frozenset(self.healing.members)
         for name in self._lacked():
-            holding = self.holders[name]
-            iatt, by, without = self.decisions[name].iatt, self.decisions[name].by, everyone.difference(holding)
+            holding, decision = self.holders[name], self.decisions[name]
+            iatt, by, without = decision.iatt, decision.by, everyone.difference(holding)
             small = iatt is not None and iatt.is_file and iatt.nlink == 1 and iatt.size <= BYTES_MAX
             if iatt is None or not small or not without or by != holding.keys() or name in self.damaged:
                 continue
@@ -360,10 +367,11 @@ class Names:
         except OSError as error:
             return error.errno in DAMAGED
 
-    async def _let_other_tasks_run(self) -> None:
+    async def _let_other_tasks_run(self, steps: float = 1) -> None:
         """Otherwise they would wait for the whole directory while bricks answer at once."""
-        self._steps += 1
-        if self._steps % STEPS_AT_ONCE == 0:
+        self._steps += steps
+        if self._steps >= STEPS_AT_ONCE:
+            self._steps = 0
             await self.healing.run.pace.give_way(self.healing.afr)
 
     async def _for_each(self, step: Callable[[bytes, int], Awaitable[None]], names: Iterable[bytes]) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 
 from volgraph.graph import ROOT_LOC, Call, Entry, Gfid, State, Translator
 
@@ -47,6 +46,8 @@ def _gfids_of(entries: Iterable[Entry]) -> set[Gfid]:
     """The gfids among the names of an index. Its base file has a name that is no gfid."""
     found: set[Gfid] = set()
     for entry in entries:
-        with suppress(ValueError):
+        try:
             found.add(Gfid.from_text(entry.name.decode()))
+        except ValueError:
+            continue
     return found
