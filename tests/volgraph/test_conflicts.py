@@ -204,7 +204,7 @@ async def test_attributes_that_were_changed_on_each_copy_alone_are_named(tmp_pat
         (tmp_path / "away").rename(tmp_path / away)
 
     async with mirrored(tmp_path) as vol:
-        assert told(await vol.pending()) == {"/out": why}
+        assert told(await vol.pending()) == told(await vol.heal()) == {"/out": why}
 
 
 async def test_a_majority_counts_and_the_flipped_byte_is_kept_beside(tmp_path: Path, anyio_backend: str) -> None:

@@ -38,7 +38,14 @@ from ..verdict import Copy, Direction, best_file
 from .comparing import BLOCK_BYTES, compare_bytes, device, in_groups, targets, xattrs_to_share
 from .cut_files import CANNOT_BE_KEPT, has_more_blocks
 from .edits import copies_that_count, was_on_all_copies
-from .examining import choose, examine_attributes, examine_contents, examine_target, latest_of_equal_directories
+from .examining import (
+    choose,
+    examine_attributes,
+    examine_contents,
+    examine_target,
+    latest_of_equal_directories,
+    other_attributes,
+)
 from .healing import AfterOthers, Healing, NotNow
 from .keeping import keep_bytes_beside
 from .later_writes import was_written_later
@@ -507,7 +514,7 @@ async def heal_metadata(healing: Healing, found: Callable[[Gfid], None]) -> bool
     direction = healing.directed(Kind.METADATA)
     if direction.split:
         each = [frozenset((child,)) for child in sorted(healing.copies)]
-        right = latest_of_equal_directories(healing) or choose(healing, each, "the attributes differ")
+        right = latest_of_equal_directories(healing) or choose(healing, each, other_attributes(healing))
         direction = Direction(right, frozenset(healing.copies) - right)
     sources, sinks = set(direction.sources), set(direction.sinks)
     source = min(sources - healing.stand_ins or sources)

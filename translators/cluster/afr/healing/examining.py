@@ -241,7 +241,7 @@ async def examine_attributes(healing: Healing) -> None:
         return
     groups = _groups_of_equals(healing)
     if len(groups) > 1:
-        why = _difference(healing, min(groups[0]), min(groups[1]))
+        why = other_attributes(healing)
         right = _with_all_notes(healing, groups) or await _changed_access(healing) or choose(healing, groups, why)
         await healing.blame(Kind.METADATA, right, copies.keys() - right)
         return
@@ -294,6 +294,12 @@ def latest_of_equal_directories(healing: Healing) -> frozenset[int] | None:
     if healing.away or healing.right or not copies[min(copies)].iatt.is_dir or len(_groups_of_equals(healing)) > 1:
         return None
     return frozenset((max(sorted(copies), key=lambda child: copies[child].iatt.mtime_ns),))
+
+
+def other_attributes(healing: Healing) -> str:
+    """How the attributes of the copies differ, for people."""
+    groups = _groups_of_equals(healing)
+    return _difference(healing, min(groups[0]), min(groups[1])) if len(groups) > 1 else "the attributes differ"
 
 
 def _groups_of_equals(healing: Healing) -> Sequence[frozenset[int]]:
