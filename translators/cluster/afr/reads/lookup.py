@@ -88,10 +88,24 @@ async def lookup(
         generation, moment = afr.copies.generation, afr.copies.moment
         outcomes = await look(afr, call, loc, asked)
     told = await _ask_again(afr, call, loc, asked, Told(generation, moment, outcomes), voters, may_wait, bool(way))
-    outcomes = told.outcomes
     if told.differ_for_sure and not settled and (await inspect(afr, call, loc.parent)).may_change:
         await afr.healer.settle_half_made((loc.parent,))
         return await lookup(afr, call, loc, settled=True, way=way)
+    return await _by_votes(afr, call, loc, asked, told, voters, settled, may_wait)
+
+
+async def _by_votes(
+    afr: ReplicaSet,
+    call: Call,
+    loc: Loc,
+    asked: Xdata | None,
+    told: Told,
+    voters: Collection[int],
+    settled: bool,
+    may_wait: bool,
+) -> LookedUp:
+    """The last three steps of `lookup`: which object stands there, and which copy of it answers."""
+    outcomes = told.outcomes
     votes, moved, settled = await _count_votes(afr, call, loc, outcomes, voters, settled)
     copies = copies_of(afr.copies.keys, outcomes)
     found = {child: copies[child] for child in votes if child in copies}
