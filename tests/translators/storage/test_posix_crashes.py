@@ -210,6 +210,24 @@ async def test_an_object_with_marks_whose_entry_in_the_heal_index_is_lost_is_lis
 
 @pytest.mark.anyio
 @in_both_modes
+async def test_an_entry_in_the_heal_index_that_has_outlived_its_marks_goes(tmp_path: Path, mode: str) -> None:
+    """No heal would remove it, and each would look at the object."""
+    async with running(tmp_path, mode) as hand:
+        healed, blamed = [await hand.file(b"f"), await hand.dir(b"d")], await hand.file(b"g")
+        await hand.brick.setxattr(Call(), Loc(blamed), {"trusted.afr.x": ONE})
+    indices = tmp_path / ".glusterfs" / "indices"
+    for gfid in (*healed, blamed):
+        (indices / "xattrop" / gfid.text).touch()
+        (indices / "dirty" / gfid.text).touch()
+    killed(tmp_path)
+    async with running(tmp_path, mode) as hand:
+        await until(lambda: hand.brick.brick.owner.swept)
+        assert [entry.name for entry in await hand.entries(XATTROP_INDEX_GFID)] == [blamed.text.encode()]
+    assert list(indices.glob("*/????????-*")) == [indices / "xattrop" / blamed.text]
+
+
+@pytest.mark.anyio
+@in_both_modes
 async def test_an_object_with_marks_that_lost_its_handle_too_is_listed_when_its_name_is_looked_up(
     tmp_path: Path, mode: str
 ) -> None:

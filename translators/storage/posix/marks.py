@@ -120,9 +120,11 @@ class Marks:
             self._unlist(gfid, at)
 
     def relist(self, gfid: Gfid, at: Where) -> None:
-        """Add the object to each index that its counters ask for. A power loss may keep a counter and lose the
-        entry."""
-        self.index.add(marked(self.metadata.counters(gfid, at)), gfid)
+        """List the object in each index that its counters ask for, and in no other. A power loss may keep a counter
+        and lose the entry. A killed heal leaves entries without counters, which no later heal would remove."""
+        indexes = marked(self.metadata.counters(gfid, at))
+        self.index.add(indexes, gfid)
+        self.index.keep(indexes, gfid)
 
     def _unlist(self, gfid: Gfid, at: Where) -> None:
         """Remove the object from each index that no counter asks for."""

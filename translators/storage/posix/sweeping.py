@@ -6,7 +6,7 @@ that a name still leads to. The sweep repairs the rest, and the heal index:
 
 - a handle without an object, or of an object without a name, is removed, together with its sidecar row;
 - an object that the sidecar does not know gets back the gfid that its handle says;
-- an object that bears marks and is not in the heal index is listed there;
+- an object that bears marks and is not in the heal index is listed there, and one without marks is unlisted;
 - the record of a file's earlier contents is dropped if the file is gone, once no copy is behind.
 
 The sweep runs while the brick is in use, a few handles at a time. If the brick ends earlier, the next start repeats it.
