@@ -396,7 +396,9 @@ def test_status_has_no_warning_about_real_bricks(photos: Volume, capsys: pytest.
     assert "first release" not in capsys.readouterr().out
 
 
-def test_a_mount_that_is_writing_is_taken_for_no_dead_client(photos: Volume) -> None:
+def test_a_mount_that_is_writing_is_taken_for_no_dead_client(photos: Volume, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No heal runs, as for `volgraph status`. On a busy machine that of the start would meet the file, and wait."""
+    monkeypatch.setattr(Crawler, "wake", lambda self: None)
     with mounted(photos) as mount, volgraph.open_sync(photos.url) as vol:
         writes = ["dd", f"of={mount.path}/being-written", "bs=1", "status=none"]
         with subprocess.Popen(writes, stdin=subprocess.PIPE, bufsize=0) as writer:
