@@ -118,8 +118,8 @@ def discard(brick: Brick, gfid: Gfid) -> None:
 
 
 def is_as_read(brick: Brick, gfid: Gfid) -> bool:
-    """May `clear_marks` take this file? Not if its marks are not known to be `Marks.unchanged`, or it is open or
-    removed, or the disk is nearly full. Then an xattrop has to do it."""
+    """True if `clear_marks` may take this file: its marks are `Marks.unchanged`, it is neither open nor removed, and
+    the disk has room. Otherwise an xattrop has to clear them."""
     is_listed = gfid in brick.index.listed[XATTROP]  # a removed file is not
     return is_listed and gfid in brick.marks.unchanged and gfid not in brick.opens and not brick.spare_room.short
 

@@ -141,8 +141,8 @@ class Judge:
         return await self._join(name, good, holding, competitors)
 
     def _is_new_file(self, name: bytes, holding: Mapping[int, Iatt]) -> bool:
-        """Has one good copy alone a file here, and missed no change of this name? The later steps would come to the
-        same end, but most names of a long heal are of this kind."""
+        """True if only one copy has a file here, that copy is good, and it has missed no change of this name. The
+        later steps would decide the same, but more slowly, and most names of a long heal are like this."""
         if len(holding) != 1 or self.outcome_unknown or name.startswith(ASIDE):
             return False
         ((child, iatt),) = holding.items()

@@ -48,7 +48,7 @@ PROBLEMS_IN_MESSAGE = 5
 STEPS_AT_ONCE = 16
 """After so many steps for single names, other tasks run."""
 QUICK_STEP = 1 / 8
-"""So much counts a step that asks no child about most names."""
+"""A step that seldom asks a child counts as this part of a step."""
 
 
 async def heal_names(healing: Healing, found: Callable[[Gfid], None]) -> bool:
