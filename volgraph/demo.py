@@ -195,7 +195,7 @@ async def _demo(folder: Path, files_max: int) -> int:
     if verdicts.broken:
         say(f"\n{len(verdicts.broken)} checks failed: {'; '.join(verdicts.broken)}")
         return 1
-    say("\nAll checks passed. Next: `volgraph --help`, and the ten lines of Python in README.md.")
+    say("\nAll checks passed. Next: `volgraph --help`, and the examples in README.md.")
     return 0
 
 

@@ -27,33 +27,34 @@ def run(command: str, folder: Path) -> str:
 
 
 def test_the_examples_run_exactly_as_printed(tmp_path: Path) -> None:
-    shell = []
+    output = ""
     for kind, text in BLOCKS:
         if name := re.match(r"# (\S+\.\w+)\n", text):
             (tmp_path / name[1]).write_text(text)
         elif kind == "sh":
-            shell.append(text)
-    make, use, plugin = shell
-    run(make, tmp_path)
-    used = run(use, tmp_path)
+            output += run(text, tmp_path)
 
-    assert used.startswith("b'hello, world\\n'\nmirror.vol: ok, 3 volumes, top mirror\n")
-    assert "\nhello, world\nhello\nhello.py\ndegraded: copy b is away (" in used
-    assert re.search(r"^└── b \(storage/posix\) down: .*No such file or directory", used, re.MULTILINE)
-    assert re.search(r"^healed +/new +on b$", used, re.MULTILINE)
-    assert used.endswith(" healed, 0 pending, 0 in conflict, 0 failed\n")
-    for file, held in (("hello", b"hello, world\n"), ("new", (tmp_path / "hello.py").read_bytes())):
-        assert (tmp_path / "a" / file).read_bytes() == (tmp_path / "b" / file).read_bytes() == held
-    assert run(plugin, tmp_path) == "HELLO, WORLD\n"
+    assert output.startswith("hello, world\n" * 3)
+    assert re.search(r"^2 passed in ", output, re.MULTILINE)
+    assert "\nmirror.vol: ok, 3 volumes, top mirror\ndegraded: " in output
+    assert re.search(r"^healed +/counter.py +on right$", output, re.MULTILINE)
+    assert output.endswith(" 0 pending, 0 in conflict, 0 failed\ncounter.py\nstack.py\nhello, world\n")
+    for replica in ("left", "right"):
+        for file in ("stack.py", "counter.py"):
+            assert (tmp_path / replica / file).read_bytes() == (tmp_path / file).read_bytes()
 
 
-def test_the_smallest_programs_are_as_small_as_they_are_said_to_be() -> None:
-    programs = {text.split()[1]: text.splitlines()[1:] for kind, text in BLOCKS if kind == "python"}
-    sizes = {name: len(list(filter(str.strip, lines))) for name, lines in programs.items()}
+def test_the_install_commands_name_existing_extras_and_targets() -> None:
+    """The tests run in an installed environment, so they check these commands instead of running them."""
+    text = (ROOT / "README.md").read_text()
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = ",".join(re.findall(r"pip install -e '\.\[(.+?)\]'", text)).split(",")
+    targets = re.findall(r"^make (\S+)", text, re.MULTILINE)
 
-    assert sizes["hello.py"] <= 11
-    assert sizes["upper.py"] <= 10
-    assert sizes["test_notes.py"] <= 15
+    assert "test" in extras
+    assert set(extras) <= set(project["optional-dependencies"])
+    assert "test" in targets
+    assert set(targets) <= set(re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 
 
 def test_the_program_that_loses_its_notes_fails_as_shown(tmp_path: Path) -> None:
@@ -63,8 +64,6 @@ def test_the_program_that_loses_its_notes_fails_as_shown(tmp_path: Path) -> None
     told = run(f"{without_others} test_notes.py || true", tmp_path)
 
     assert page["text"] in told
-    assert ("python", page["python"]) in BLOCKS
-    assert [text for _, text in BLOCKS if "when the power goes" in text and text in told]
 
 
 def test_the_page_on_python_prints_what_it_says(tmp_path: Path) -> None:
@@ -72,13 +71,6 @@ def test_the_page_on_python_prints_what_it_says(tmp_path: Path) -> None:
     (tmp_path / "page.py").write_text("\n".join(text for kind, text in blocks if kind == "python"))
 
     assert run("python page.py", tmp_path) == "".join(text for kind, text in blocks if kind == "text")
-
-
-def test_the_entry_point_shown_is_that_of_the_example_package() -> None:
-    (shown,) = (tomllib.loads(text) for kind, text in BLOCKS if kind == "toml")
-    package = tomllib.loads((ROOT / "examples/plugin/pyproject.toml").read_text())
-
-    assert shown["project"]["entry-points"] == package["project"]["entry-points"]
 
 
 def test_every_command_is_named(capsys: pytest.CaptureFixture[str]) -> None:
