@@ -6,12 +6,13 @@ import errno
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
-from volgraph.graph import Buffer, ProtocolError, ReadyReply, ReplyFuture, fail
+from volgraph.graph import Buffer, Call, Fd, ProtocolError, ReadyReply, ReplyFuture, fail
 from volgraph.graph.lazy_attrs import define, field
 
 from .nested_mirrors import NestedNames
+from .served_fds import ServedFds
 from .wire import rpc
 from .wire.chain import encode_results, read_calls
 from .wire.procedures import Procedure
@@ -22,14 +23,13 @@ from .wire.xdr import Reader
 class Owner(Protocol):
     """What a chain needs of `Serving`."""
 
-    client: str
     client_gone: bool
+    fds: ServedFds
     names: NestedNames | None
     send: Callable[[Sequence[Buffer]], None]
 
-    def wind(
-        self, header: CallHeader, procedure: Procedure, reader: Reader, args: list[Any]
-    ) -> Awaitable[Any] | None: ...
+    def caller(self, header: CallHeader) -> Call | None: ...
+    def start(self, procedure: Procedure, call: Call, args: list[Any]) -> Awaitable[Any]: ...
     def follow(
         self,
         procedure: Procedure,
@@ -42,34 +42,50 @@ class Owner(Protocol):
 
 @define(eq=False)
 class ServedChain:
+    """Resolves and holds the fds of all its calls from the start.
+
+    The client may release an fd right after it has sent the chain, and the server may give the number to another file.
+    """
+
     serving: Owner
     header: CallHeader
-    left: deque[tuple[Procedure, Reader]] = field(init=False, factory=deque)
-    """The calls that are still to be carried out."""
+    left: deque[tuple[Procedure, Callable[[], Awaitable[Any]], list[Any]]] = field(init=False, factory=deque)
+    """The remaining calls: the procedure, a function that starts it, and its arguments."""
+    held: list[Fd] = field(init=False, factory=list)
     results: list[bytes] = field(init=False, factory=list)
 
     def begin(self, reader: Reader) -> None:
         """Read the whole message. Only if it can be read, its first call is carried out."""
         try:
-            self.left += read_calls(reader)
-            known = rpc.read_credential(self.header, self.serving.client) is not None
+            calls, caller = read_calls(reader), self.serving.caller(self.header)
         except ProtocolError:
             self.serving.send((rpc.reply(self.header.xid, 0, Accept.GARBAGE_ARGUMENTS),))
             return
-        if known:
-            self._go_on()
-        else:
+        if caller is None:
             self.serving.send((rpc.denied(self.header.xid),))
+            return
+        for procedure, request in calls:
+            self._decode(procedure, caller, request)
+        self._go_on()
+
+    def _decode(self, procedure: Procedure, caller: Call, request: Reader) -> None:
+        """Queue one call. A call that cannot be decoded fails in its turn."""
+        fds = self.serving.fds
+        try:
+            values = procedure.decode_request(request)
+            call, args = caller.with_xdata(procedure.xdata(values)), [*procedure.arguments(values, fds.resolve)]
+        except Exception as error:
+            refusal = fail(errno.EINVAL) if isinstance(error, ProtocolError) else error
+            self.left.append((procedure, partial(_raise, refusal), []))
+        else:
+            self.held += [arg for arg in args if type(arg) is Fd and fds.begin_use(arg)]
+            self.left.append((procedure, partial(self.serving.start, procedure, call, args), args))
 
     def _go_on(self) -> None:
         while self.left and not self.serving.client_gone:
-            procedure, reader = self.left.popleft()
-            args: list[Any] = []
+            procedure, start, args = self.left.popleft()
             try:
-                answer = self.serving.wind(self.header, procedure, reader, args)
-                assert answer is not None
-            except ProtocolError:
-                self._fail(procedure, fail(errno.EINVAL))
+                answer = start()
             except Exception as error:
                 self._fail(procedure, error)
             else:
@@ -79,6 +95,8 @@ class ServedChain:
                 self._succeed(procedure, answer.value)
         body = encode_results(self.results)
         self.serving.send((rpc.reply(self.header.xid, len(body)), body))
+        while self.held:
+            self.serving.fds.end_use(self.held.pop())
 
     def _answered(self, procedure: Procedure, future: ReplyFuture[Any]) -> None:
         try:
@@ -100,3 +118,7 @@ class ServedChain:
     def _fail(self, procedure: Procedure, error: Exception) -> None:
         self.results.append(self.serving.failure(procedure, error))
         self.left.clear()
+
+
+def _raise(error: Exception) -> NoReturn:
+    raise error

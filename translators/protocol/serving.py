@@ -154,6 +154,10 @@ class Serving:
             return None
         call.xdata = procedure.xdata(values)
         args += procedure.arguments(values, self.fds.resolve)
+        return self.start(procedure, call, args, opens_again)
+
+    def start(self, procedure: Procedure, call: Call, args: list[Any], opens_again: bool = False) -> Awaitable[Any]:
+        """Call the fop of a decoded request."""
         if self.locks_waiting >= LOCKS_WAITING_MAX and procedure.blocks(args):
             raise fail(errno.ENOLCK)
         if self.names is not None:

@@ -7,9 +7,9 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.translators.protocol.simulated import PORT, RawPeer, World, both_backends, in_a_world
+from tests.translators.protocol.simulated import PORT, RawPeer, World, both_backends, in_a_world, made
 from tests.translators.protocol.test_hostile_servers import ATTACHED, Liar, whole
-from volgraph.graph import ROOT_LOC, Call, EntryLockCommand, Graph, LockType, State, XattropKind
+from volgraph.graph import ROOT_LOC, Call, EntryLockCommand, Graph, Loc, LockType, State, XattropKind
 from volgraph.graph.chains import Step
 from volgraph.graph.network import Connection
 from volgraph.testing.time.loop import run
@@ -87,6 +87,30 @@ def test_a_chain_ends_with_its_client(backend: str) -> None:
         await anyio.sleep(2)
         assert brick.locks.held == 0
         assert (await brick.getxattr(Call(), ROOT_LOC, KEY)).values[KEY] == ONE
+
+    in_a_world(test, backend)
+
+
+def test_a_chain_holds_its_fds_from_the_start(backend: str) -> None:
+    """The client releases the fd while the first step is running, and another file gets its number."""
+
+    async def test(world: World) -> None:
+        brick = brick_of(world)
+        xattrop = brick.xattrop
+
+        async def slow(*args: Any) -> Any:
+            await anyio.sleep(1)
+            return await xattrop(*args)
+
+        brick.__dict__["xattrop"] = slow
+        async with world.connected() as (_, client):
+            fd = await made(client)
+            running = client.chain([mark(), ("fxattrop", (Call(), fd, XattropKind.ADD_ARRAY, {KEY: ONE}))])
+            client.release(fd)
+            other = await made(client, b"other")
+            assert [step.ok for step in await running] == [True, True]
+            marked = [KEY in (await brick.getxattr(Call(), Loc(each.gfid), None)).values for each in (fd, other)]
+            assert marked == [True, False]
 
     in_a_world(test, backend)
 

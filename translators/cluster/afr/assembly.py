@@ -18,6 +18,7 @@ from volgraph.graph import (
     Gfid,
     ObjectsChanged,
     ParentDown,
+    ReplyFuture,
     State,
     children_first,
     fail,
@@ -287,16 +288,24 @@ class Assembly(ReplicaSet):
         super().disconnect(client)
 
     def release(self, fd: Fd) -> None:
-        """Release an fd on the children, after the locks and marks that were set through it are gone."""
+        """Release an fd on the children once no transaction needs it for its post-op or unlock.
+
+        That includes transactions that finish in the background: a server refuses an unlock through a released fd, and
+        the lock would stay.
+        """
         self.application_locks.released(fd)
         transaction = self.transactions.held_through(fd)
         if transaction is None:
-            self._released(fd)
+            self._release_after(fd, [*self.finishing])
         else:
             self.transactions.close_soon(fd.gfid)
-            transaction.over.when_settled(lambda: self._released(fd))
+            self._release_after(fd, [*self.finishing, transaction.over])
 
-    def _released(self, fd: Fd) -> None:
+    def _release_after(self, fd: Fd, pending: list[ReplyFuture[None]]) -> None:
+        while pending:
+            if not (work := pending.pop()).settled:
+                work.when_settled(lambda: self._release_after(fd, pending))
+                return
         super().release(fd)
         self.files.released(fd)
 
