@@ -118,6 +118,8 @@ class Translator(Fops):
     """Options that GlusterFS knows and this type does not use: accepted with a warning. `*` stands for any text."""
     remote: ClassVar[bool] = False
     """True if another process answers the fops, perhaps on another machine."""
+    listens: ClassVar[bool] = False
+    """True if the node binds a port and exports the volumes below it to other machines."""
     waits_in_any_task: ClassVar[bool] = False
     """True if the fops begin no time limit and no cancel scope, which belong to one task: then a caller may call a fop
     in one task and await the answer in another one."""

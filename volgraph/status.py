@@ -62,6 +62,7 @@ class NodeStatus:
     - `last_change`: of a mirror without one of its copies: when the others took a change, or were compared with all.
     - `versions`: how many other versions of files a mirror has kept beside them, until a person removes these.
     - `behind`: for a client, the volume at the server, if that told it.
+    - `server`: for a client, the server in use, as HOST:PORT. `standbys`: the other entries of its `remote-host`.
     """
 
     name: str
@@ -91,6 +92,8 @@ class NodeStatus:
     last_change: float | None = None
     versions: int = 0
     behind: NodeStatus | None = None
+    server: str = ""
+    standbys: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         """Short, as people see it in a notebook: `<mirror up: a up, b down>`."""
@@ -150,6 +153,7 @@ def status_of(top: Translator, waiting: Mapping[str, Waiting], probes: Mapping[s
     """
     from volgraph.translators.cluster.afr import Afr
     from volgraph.translators.cluster.afr.children.identities import UNKNOWN
+    from volgraph.translators.protocol.client import Client
 
     nodes = children_first(top)
     missed_by, lacked_by, removed_by = Counter[str](), Counter[str](), Counter[str]()
@@ -200,6 +204,8 @@ def status_of(top: Translator, waiting: Mapping[str, Waiting], probes: Mapping[s
             last_change=probe.last_change,
             versions=probe.versions,
             behind=probe.behind,
+            server=node.server if isinstance(node, Client) else "",
+            standbys=tuple(map(str, node.standbys)) if isinstance(node, Client) else (),
         )
     return made[top]
 

@@ -26,6 +26,7 @@ def _parts_of(node: NodeStatus) -> dict[str, Any]:
     return {
         "health": list(node.health),
         "damaged": list(node.damaged),
+        "standbys": list(node.standbys),
         "children": [node_as_json(child) for child in node.children],
         "behind": None if node.behind is None else node_as_json(node.behind),
         "progress": None if node.progress is None else attrs.asdict(node.progress),
@@ -65,6 +66,8 @@ def node_from_json(told: object) -> NodeStatus:
         last_change=fields.time("last_change"),
         versions=fields.count("versions") or 0,
         behind=None if behind is None else node_from_json(behind),
+        server=fields.get("server", str, ""),
+        standbys=fields.all("standbys", str),
     )
 
 

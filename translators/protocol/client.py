@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 import os
 import re
 import shlex
@@ -74,6 +75,7 @@ from .bricks_keys import is_unreadable, without_unlisted
 from .calls import Calls, Pending
 from .certificates import CA_LIST, OWN_CERT, PRIVATE_KEY, SHOWN_PASSWORD, UNUSED, is_local, missing_files, tls_context
 from .changed_names import one_name_a_call
+from .endpoints import Candidate, Endpoint, endpoints, parse_endpoints
 from .forwarded_locks import ForwardedLocks, anonymous
 from .lock_owners import wire_owner
 from .long_waits import LongWaits
@@ -115,6 +117,11 @@ def _found_no_server(error: Exception) -> bool:
     return isinstance(error, ConnectionError | TimeoutError) or getattr(error, "errno", None) in NO_WAY_THERE
 
 
+def _is_exported(node: Translator) -> bool:
+    """True if the node is part of an inner server of a tree."""
+    return any(parent.listens or _is_exported(parent) for parent in node.parents)
+
+
 @attrs.define(eq=False, repr=False)
 class Client(Translator):
     """A volume that another process serves, over the GlusterFS 4.x protocol.
@@ -134,14 +141,22 @@ class Client(Translator):
     again. The server has then released all locks. So a file through which an fcntl lock was held fails with EBADFD
     until it is closed (see `strict-locks`).
 
+    `remote-host` may list several servers that export the same volume, such as `east1,east2:24008`. The client uses
+    one at a time. It moves to the next when the connection ends, or the volume is down there. Each move is a reconnect.
+
     With `transport.socket.ssl-enabled` both sides show a certificate, and each checks that of the other. The server's
-    must be for `remote-host`.
+    must be for its entry in `remote-host`.
     """
 
-    remote_host: str = option(kinds.address, help="the server's name or address")
+    remote_host: str = option(
+        endpoints,
+        help="the server, as HOST, HOST:PORT or [IPV6]:PORT; a comma-separated list names standby servers as well",
+    )
     remote_subvolume: str = option(kinds.text, help="the volume to attach to, by the name it has there")
     remote_port: int | None = option(
-        kinds.integer(1, 65535), default=None, help="the server's port; if it is not given, the port map tells it"
+        kinds.integer(1, 65535),
+        default=None,
+        help="the port of each host that names none; if it is not given, the port map tells it",
     )
     ping_timeout: float = option(
         kinds.duration(0, 1013),
@@ -194,6 +209,8 @@ class Client(Translator):
     )
 
     _tls: SSLContext | None = attrs.field(init=False, default=None)
+    _candidates: list[Candidate] = attrs.field(init=False)
+    """The entries of `remote-host` in rotation. The first is in use, or being tried."""
     _attached: Calls | None = attrs.field(init=False, default=None)
     """The connection, from the server's admission to its end."""
     _ready: Calls | None = attrs.field(init=False, default=None)
@@ -244,7 +261,8 @@ class Client(Translator):
 
     def __attrs_post_init__(self) -> None:
         self._fds = OpenFds(self, self.strict_locks)
-        self._long_waits = LongWaits(self, self.server, self.remote_port is None)
+        self._candidates = [Candidate(endpoint) for endpoint in parse_endpoints(self.remote_host)]
+        self._long_waits = LongWaits(self, self.server, self.endpoint.port is None)
         self._lookups = SharedLookups(lambda call, loc: self._wind(BY_FOP["lookup"], call, loc))
 
     def warnings(self) -> Sequence[str]:
@@ -255,7 +273,21 @@ class Client(Translator):
     @property
     def _shows_password(self) -> bool:
         """Does the password go over a network as it is?"""
-        return self.password is not None and not self.ssl_enabled and not is_local(self.remote_host)
+        all_local = all(is_local(each.endpoint.host) for each in self._candidates)
+        return self.password is not None and not self.ssl_enabled and not all_local
+
+    @property
+    def endpoint(self) -> Endpoint:
+        """The server that is in use, or being tried."""
+        return self._with_port(self._candidates[0].endpoint)
+
+    @property
+    def standbys(self) -> list[Endpoint]:
+        """The other entries of `remote-host`."""
+        return [self._with_port(each.endpoint) for each in self._candidates[1:]]
+
+    def _with_port(self, endpoint: Endpoint) -> Endpoint:
+        return Endpoint(endpoint.host, endpoint.port or self.remote_port)
 
     # --- life --------------------------------------------------------------------------------------------------------
 
@@ -292,7 +324,7 @@ class Client(Translator):
                 reason, refused_pause = await self._connect_once(), 0.0
             except Refused as error:
                 self._correction = self._corrects_login(str(error))
-                refused_pause = max(2 * refused_pause, pause) if self.remote_port is None else REFUSED_SECONDS
+                refused_pause = max(2 * refused_pause, pause) if self.endpoint.port is None else REFUSED_SECONDS
                 self._refused, reason, pause = True, str(error), max(pause, min(refused_pause, REFUSED_SECONDS))
                 self._absent = False
             except (OSError, ProtocolError) as error:
@@ -309,13 +341,34 @@ class Client(Translator):
             self._attempts += 1
             if self.graph.patient or self._correction:
                 self.graph.node_changed()  # the reason may be another one
-            if self.graph.patient:
-                pause = min(pause, AGAIN_SECONDS) if self.may_start else pause
-            await self.seams.clock.sleep(pause)
+            if self.state is State.UNKNOWN:
+                pause = 0.0
+            elif self.graph.patient and self._candidates[0].may_start:
+                pause = min(pause, AGAIN_SECONDS)
+            await self._next_candidate(pause)
+
+    async def _next_candidate(self, pause: float) -> None:
+        """Rest the current server for `pause` seconds, and move to the one that is due first."""
+        clock, rotated = self.seams.clock, [*self._candidates[1:], self._candidates[0]]
+        now = clock.monotonic()
+        rotated[-1].retry_at = now + pause
+        rotated.sort(key=lambda each: each.retry_at)
+        await clock.sleep(max(0.0, rotated[0].retry_at - now) if self.standbys else pause)
+        self._candidates = rotated
+        self._long_waits.server = self.server
+
+    @property
+    def _first_attempts(self) -> int:
+        """The number of attempts that must fail before the node first reports that it is down.
+
+        With standbys, each server is tried twice: briefly, so that a frozen one does not delay the start, and then
+        for the full time, in case all are merely slow.
+        """
+        return 2 * len(self._candidates) if self.standbys else 1
 
     @property
     def may_start(self) -> bool:
-        return self.state is State.DOWN and self._absent and not self._hangs
+        return self.state is State.DOWN and any(each.may_start for each in self._candidates)
 
     def _corrects(self, error: OSError) -> str:
         """What a person does about the answer of a server; "" if the error says it, or nothing is known."""
@@ -323,7 +376,7 @@ class Client(Translator):
         volume = found[1] if found else "VOLUME"
         if error.strerror == NOT_RUNNING:
             return f"to start it: gluster volume start {volume} force"
-        if error.strerror == DENIED and self.remote_port is None:
+        if error.strerror == DENIED and self.endpoint.port is None:
             return f"to let this client in: gluster volume set {volume} server.allow-insecure on"
         if error.strerror == DENIED:
             return "set the option rpc-auth-allow-insecure of the server on"
@@ -342,7 +395,7 @@ class Client(Translator):
         """ "" if the reason names an option of the server: then that is to be changed."""
         if "auth.addr." in reason:
             return ""
-        if self.remote_port is None and (found := OF_CLUSTER.fullmatch(self.name)):
+        if self.endpoint.port is None and (found := OF_CLUSTER.fullmatch(self.name)):
             who, option = ("name in its certificate", "ssl-allow") if self.ssl_enabled else ("address", "allow")
             command = f"gluster volume set {found[1]} auth.{option} LIST"
             others = "auth.reject must not name it; if server.allow-insecure was off: stop and start the volume"
@@ -374,14 +427,21 @@ class Client(Translator):
         note(self, silent=False)
         self._reopened = True
         self._tell_parents()
+        if self.standbys and self._ready is None:
+            with anyio.move_on_after(limit):
+                await calls.watch()
+            if self._ready is None:
+                calls.end(f"{self.remote_subvolume} is coming up there")
         await calls.watch()  # cancelled when the graph closes: the work still under way keeps its connection
         note(self, silent=calls.fell_silent)
         return calls.ended.result()
 
     @property
     def _hurries(self) -> bool:
-        """At its first attempt, a client does not wait again for a server that is known to hang."""
-        return self._attempts == 1 and is_silent(self)
+        """True if this attempt gets a short time limit: see `_first_attempts` and the module `silent_servers`."""
+        if self._attempts > self._first_attempts or self.state is not State.UNKNOWN:
+            return False
+        return 2 * self._attempts <= self._first_attempts or is_silent(self)
 
     async def _reach_server(self) -> Calls:
         """A connection to a server that speaks the file operations.
@@ -398,8 +458,9 @@ class Client(Translator):
         return await self._try_server()
 
     async def _try_server(self) -> Calls:
+        endpoint = self.endpoint
         return await connect_to_brick(
-            self.seams.network, self.remote_host, self.remote_port, self.remote_subvolume, self._new_calls, self._tls
+            self.seams.network, endpoint.host, endpoint.port, self.remote_subvolume, self._new_calls, self._tls
         )
 
     def _new_calls(self) -> Calls:
@@ -415,6 +476,8 @@ class Client(Translator):
             "client-version": "volgraph",
             handshake.LATER_CLIENT_KEY: "1",
         }
+        if self.ping_timeout and _is_exported(self):
+            options[handshake.LEASE_KEY] = str(math.ceil(self.ping_timeout))
         if self.username is not None:
             options["username"] = self.username
             options["password"] = self.password or ""
@@ -456,25 +519,26 @@ class Client(Translator):
             gfid, domain, name = handshake.read_contention(procedure, reader)
             for client in self._forwarded.holders(gfid, domain, name) or ("",):
                 self.rise(Contention(self, gfid, domain, name, client))
-
+        elif procedure == handshake.PROBE and self._attached is not None:
+            self._attached.ping()
         elif procedure in (handshake.OBJECTS_CHANGED, handshake.CACHE_INVALIDATION) and self._changes_wanted:
             self.rise(ObjectsChanged(self, handshake.read_changed(procedure, reader)))
 
     @property
     def server(self) -> str:
         """Its host and port, for people: one host may have several servers."""
-        return f"{self.remote_host}:{self.remote_port}" if self.remote_port else self.remote_host
+        return str(self.endpoint)
 
     @property
     def _place(self) -> str:
         """A brick of a cluster as `gluster volume info` names it, `nas:/bricks/photos1`; else the server."""
-        is_brick = self.remote_port is None and self.remote_subvolume.startswith("/")
-        return f"{self.remote_host}:{self.remote_subvolume}" if is_brick else self.server
+        is_brick = self.endpoint.port is None and self.remote_subvolume.startswith("/")
+        return f"{self.endpoint.host}:{self.remote_subvolume}" if is_brick else self.server
 
     @property
     def _cluster_volume(self) -> str:
         """The volume of a GlusterFS cluster that this is a brick of; "" for any other server."""
-        found = OF_CLUSTER.fullmatch(self.name) if self.remote_port is None else None
+        found = OF_CLUSTER.fullmatch(self.name) if self.endpoint.port is None else None
         return found[1] if found else ""
 
     @property
@@ -495,12 +559,16 @@ class Client(Translator):
         if hangs and (volume := self._cluster_volume):
             return f"the brick does not answer; to find its process: gluster volume status {volume} detail"
         if hangs:
-            return f"the server on {self.remote_host} hangs"
+            return f"the server on {self.endpoint.host} hangs"
         if volume := self._cluster_volume:
             brick = f"for its brick; to start it: gluster volume start {volume} force"
-            return f"glusterd has to run on {self.remote_host}, and a process {brick}"
-        start = f"start the server on {self.remote_host}"
-        return start if self._was_let_in or self.remote_port is None else f"{start} or correct remote-port"
+            return f"glusterd has to run on {self.endpoint.host}, and a process {brick}"
+        start = f"start the server on {self.endpoint.host}"
+        return (
+            start
+            if self._was_let_in or self._candidates[0].endpoint.port or self.remote_port is None
+            else f"{start} or correct remote-port"
+        )
 
     @property
     def _is_kept_waiting(self) -> bool:
@@ -518,16 +586,23 @@ class Client(Translator):
             return
         if self._remote_state is State.UNKNOWN:
             self.down_reason = f"{self.server}: {self.remote_subvolume} is coming up there"
+        elif self._remote_state is State.DOWN and self.standbys and self._attached is not None:
+            self._attached.end(f"{self.remote_subvolume} is down there")
         elif self._remote_state is State.DOWN:
             self._go_down(f"{self.remote_subvolume} is down there")
         elif self._ready is None:
             self._ready = self._attached
+            for each in self._candidates:
+                each.failure = ""
             self.rise(ChildUp(self))
 
     def _go_down(self, reason: str) -> None:
         self._ready = None
-        reason = f"{self.server if self.remote_subvolume in reason else self._place}: {reason}"
-        if self.state is State.DOWN:
+        current = self._candidates[0]
+        current.failure = f"{self.server if self.remote_subvolume in reason else self._place}: {reason}"
+        current.may_start = self._absent and not self._hangs
+        reason = "; ".join(sorted(each.failure for each in self._candidates if each.failure))
+        if self.state is State.DOWN or (self.state is State.UNKNOWN and 0 < self._attempts < self._first_attempts):
             self.down_reason = reason
         else:
             self.rise(ChildDown(self, reason))

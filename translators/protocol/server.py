@@ -78,6 +78,9 @@ class Server(Translator):
     A served mirror can be one copy of a client's own mirror, whatever their names are: the server keeps their
     changelogs and locks apart (`trusted.afr.above.*`).
 
+    A client that is itself part of a server is disconnected if it is silent for its own `ping-timeout` while a lock is
+    waited for. This releases the locks of a frozen inner server, so that its standby can take over.
+
     A server that stops first answers all calls of its clients, except for locks that other clients hold.
 
     Limits: 2,048 clients; the next one gets EUSERS, and tries again. For each client:
@@ -171,6 +174,7 @@ class Server(Translator):
     _accepted: int = attrs.field(init=False, default=0)
     _daemons_started: bool = attrs.field(init=False, default=False)
 
+    listens: ClassVar[bool] = True
     session_type: ClassVar[type[Session]] = Session
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
     ignored_options: ClassVar[frozenset[str]] = frozenset(
@@ -325,8 +329,11 @@ class Server(Translator):
     async def _check_sessions(self) -> None:
         while True:
             await self.seams.clock.sleep(CHECK_SECONDS)
+            contended = any(each.serving is not None and each.serving.locks_waiting for each in self._sessions)
             for session in list(self._sessions):
                 session.check_time_limits()
+                if contended:
+                    session.check_lease(CHECK_SECONDS)
 
     def admitted(self, connection: Connection, options: Mapping[str, bytes]) -> Translator:
         """The volume that a client asks for. EINVAL ENOENT EACCES EUSERS, with a subject that tells the client why."""

@@ -102,12 +102,16 @@ class Session:
         self._began_at = self._now()
         self._partial_since: float | None = None
         """When the record that is still incomplete has begun."""
+        self._lease_seconds = handshake.NO_LIMIT
+        """How long the client may ignore probes before it is disconnected."""
+        self._probed_seconds = 0.0
 
     # --- what arrives ------------------------------------------------------------------------------------------------
 
     def received(self, data: Buffer) -> None:
         if self.ended or self._stopping:
             return
+        self._probed_seconds = 0.0
         try:
             self._waiting += self._records.feed(data)
         except ProtocolError as error:
@@ -253,6 +257,7 @@ class Session:
             self._resume,
             self.connection.process,
         )
+        self._lease_seconds = handshake.lease_from_options(options)
         self._records.limit = self._server.record_size_max
         self._state_told = _state_of(volume)
         limits = handshake.Limits(
@@ -336,6 +341,22 @@ class Session:
             self.end(f"did not attach within {HANDSHAKE_SECONDS:g} s")
         elif self._reading and self._partial_since is not None and now > self._partial_since + RECORD_SECONDS:
             self.end(f"did not send a record within {RECORD_SECONDS:g} s")
+
+    def check_lease(self, interval: float) -> None:
+        """Probe a client that has a lease, and disconnect it once it has ignored the probes for that long.
+
+        Called every `interval` seconds while a lock is waited for. Intervals are counted rather than timed, so that a
+        server that was frozen itself does not blame its clients.
+        """
+        if self._lease_seconds == handshake.NO_LIMIT or not self._reading or self.ended:
+            return
+        if self._probed_seconds >= self._lease_seconds:
+            reason = f"silent for {self._probed_seconds:g} s while a lock is waited for"
+            log.warning("%s: %s is disconnected: %s", self._server.name, self.connection.peer, reason)
+            self.end(reason)
+        else:
+            self._probed_seconds += interval
+            self._call_back(handshake.PROBE, b"")
 
     def stop(self) -> None:
         """The server stops: end this session once all calls are answered, so that the client knows the outcome of each.

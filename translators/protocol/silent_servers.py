@@ -17,6 +17,8 @@ from volgraph.graph.own_folder import folder_of, own_folder
 from volgraph.graph.seams import Seams
 from volgraph.graph.sockets import Sockets
 
+from .endpoints import Endpoint
+
 QUICK_SECONDS = 1.0
 NOTED_SECONDS = 60.0
 
@@ -24,9 +26,8 @@ NOTED_SECONDS = 60.0
 class Client(Protocol):
     """The part of protocol/client that counts here."""
 
-    remote_host: str
-    remote_port: int | None
-
+    @property
+    def endpoint(self) -> Endpoint: ...
     @property
     def seams(self) -> Seams: ...
 
@@ -61,4 +62,5 @@ def _is_simulated(client: Client) -> bool:
 
 
 def _note_of(client: Client) -> str:
-    return f"{folder_of(os.geteuid())}/{client.remote_host.replace('/', '%')}:{client.remote_port or ''}.silent"
+    endpoint = client.endpoint
+    return f"{folder_of(os.geteuid())}/{endpoint.host.replace('/', '%')}:{endpoint.port or ''}.silent"

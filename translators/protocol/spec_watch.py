@@ -155,7 +155,7 @@ class SpecWatch(Exchange):
 
     def _hosts(self) -> list[str]:
         """Each server of a cluster hands out the specs of its volumes."""
-        of_bricks = [node.remote_host for node in children_first(self.child) if isinstance(node, Client)]
+        of_bricks = [node.endpoint.host for node in children_first(self.child) if isinstance(node, Client)]
         return list(dict.fromkeys([self.remote_host, *of_bricks]))
 
     async def _listen(self, host: str, patience: float) -> None:

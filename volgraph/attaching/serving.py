@@ -99,6 +99,7 @@ class DoorServer(Server):
     """Stands above the top of a graph that runs already."""
 
     session_type: ClassVar[type[Session]] = DoorSession
+    listens: ClassVar[bool] = False
 
     @classmethod
     def above(cls, graph: Graph) -> DoorServer:

@@ -52,6 +52,8 @@ def line_of(node: NodeStatus, said: str = "") -> str:
     it was `said` just above."""
     reason = "" if node.children and node.state == "down" and node.reason in said else node.reason
     facts = [node.state + (f": {reason}" if reason else ""), *node.health]
+    if node.standbys and node.state == "up":
+        facts.append(f"via {node.server} (standby: {' '.join(node.standbys)})")
     if node.pending is not None:
         facts.append(f"{node.pending} to be healed")
     if node.latency is not None:

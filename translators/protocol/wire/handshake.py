@@ -44,6 +44,8 @@ SPEC_CHANGED, CACHE_INVALIDATION, CHILD_UP, CHILD_DOWN, INODELK_CONTENTION, ENTR
 """Callbacks."""
 OBJECTS_CHANGED = 1024
 """A callback that GlusterFS does not have, as it tells nothing of names. Only clients that have asked get it."""
+PROBE = 1025
+"""A callback that the client answers with a ping. Only clients that have sent `LEASE_KEY` get it."""
 
 RESULT = Struct(">ii")
 """op_ret and op_errno."""
@@ -63,6 +65,8 @@ FLUSH_KEY, REFUSES_KEY = "volgraph-flush-only-unlocks", "volgraph-refuses-others
 FREE_KEY = "volgraph-free-paths"
 LATER_CLIENT_KEY = "volgraph-knows-copies"
 """Sent by clients that tell good copies from replaced and half-filled ones, as those of the first release do not."""
+LEASE_KEY = "volgraph-lease"
+"""Sent by the clients of an inner server: the number of seconds after which an unanswered `PROBE` may disconnect."""
 
 PONG = RESULT.pack(0, 0) + WORD.pack(0)
 
@@ -146,6 +150,11 @@ def state_from_options(answered: Mapping[str, bytes]) -> State:
     if dicts.old_text(answered, "child_up") != "0":
         return State.UP
     return State.UNKNOWN if dicts.old_text(answered, COMING_UP_KEY) == "1" else State.DOWN
+
+
+def lease_from_options(options: Mapping[str, bytes]) -> int:
+    """Return the client's lease in seconds, or NO_LIMIT if it asked for none."""
+    return _number(dicts.old_text(options, LEASE_KEY)) or NO_LIMIT
 
 
 @frozen
