@@ -29,7 +29,7 @@ import attrs
 
 from .errors import fail
 from .lazy_attrs import field, frozen
-from .types import NULL_GFID, Gfid, Iatt
+from .types import NULL_GFID, Call, Gfid, Iatt
 
 MISSED_KEY = "volgraph.missed"
 ONE_NAME_KEY = "volgraph.missed-name"
@@ -301,6 +301,16 @@ def expecting(gone: Gfid, moved: Gfid | None = None) -> bytes:
     """The objects that the caller expects: the one that it removes or replaces, and the one that it moves. `NULL_GFID`
     means that the caller does not know it; for an object that is replaced, that there is none."""
     return gone if moved is None else gone + moved
+
+
+def expected_by(call: Call) -> bytes | None:
+    """Return the caller's `expecting` value, or None if it expects no particular object.
+
+    A translator passes this on instead of its own expectation. It knows which object is at the name, but only its
+    caller knows which one should be: the translator may be a stale replica of a mirror above.
+    """
+    asked = call.asked(STOOD_KEY)
+    return asked if isinstance(asked, bytes) and len(asked) in (16, 32) and asked != NULL_GFID else None
 
 
 def refuse_others(asked: object, gone: Gfid | None, moved: Gfid | None = None) -> None:

@@ -1,10 +1,19 @@
 """Mirrors stacked on served mirrors."""
 
-import anyio
+import errno
 
-from tests.translators.cluster.served_tree import empty_tree, put
+import anyio
+import pytest
+
+from tests.translators.cluster.served_tree import empty_tree, put, served_tree
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Loc
+from volgraph.graph.missed import STOOD_KEY, expecting
 from volgraph.testing import run
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Afr, Memory, Unify
+
+
+def at(name):
+    return Loc(parent=ROOT_GFID, name=name)
 
 
 def test_closing_a_file_leaves_no_lock_on_an_inner_server():
@@ -19,5 +28,96 @@ def test_closing_a_file_leaves_no_lock_on_an_inner_server():
             assert [node.locks.held for node in tree.nodes.values() if isinstance(node, Memory)] == [0] * 5
             with anyio.fail_after(120):
                 await put(tree.vol, "/f", "r+")
+
+    run(main, seed=1)
+
+
+# --- the caller's expectation -----------------------------------------------------------------------------------------
+
+SERVED = {
+    "brick": lambda: Memory("x"),
+    "afr": lambda: Afr("x", [Memory("a"), Memory("b")]),
+    "afr that locks each name": lambda: Afr("x", [Memory("a"), Memory("b")], eager_entry_lock="off"),
+    "unify": lambda: Unify("x", [Memory("a"), Memory("b")], namespace=Memory("names")),
+}
+OTHER = Gfid(b"another object..")
+CHANGES = {
+    "unlink": ("unlink", [b"f"], lambda gfids: expecting(gfids["f"]), lambda gfids: expecting(OTHER)),
+    "rmdir": ("rmdir", [b"d"], lambda gfids: expecting(gfids["d"]), lambda gfids: expecting(OTHER)),
+    "move another file": (
+        "rename",
+        [b"f", b"new"],
+        lambda gfids: expecting(NULL_GFID, gfids["f"]),
+        lambda gfids: expecting(NULL_GFID, OTHER),
+    ),
+    "replace another file": (
+        "rename",
+        [b"f", b"g"],
+        lambda gfids: expecting(gfids["g"], gfids["f"]),
+        lambda gfids: expecting(OTHER, gfids["f"]),
+    ),
+    "replace at a name taken for free": (
+        "rename",
+        [b"f", b"g"],
+        lambda gfids: expecting(gfids["g"], gfids["f"]),
+        lambda gfids: expecting(NULL_GFID, gfids["f"]),
+    ),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("kind", SERVED)
+def test_a_served_volume_changes_only_the_object_that_the_caller_expects(kind, change):
+    fop, names, right, wrong = CHANGES[change]
+
+    async def main():
+        async with empty_tree() as tree:
+            client = await tree.serve(SERVED[kind]())
+            await tree.open(client)
+            await put(tree.vol, "/f")
+            await put(tree.vol, "/g")
+            await tree.vol.mkdir("/d")
+            gfids = {name: (await client.lookup(Call(), at(name.encode()))).iatt.gfid for name in "fgd"}
+            with pytest.raises(OSError) as refused:
+                await getattr(client, fop)(Call(xdata={STOOD_KEY: wrong(gfids)}), *map(at, names))
+            assert refused.value.errno == errno.ESTALE
+            assert (await tree.vol.heal()).clean
+            assert sorted(await tree.vol.listdir("/")) == ["d", "f", "g"]
+            await getattr(client, fop)(Call(xdata={STOOD_KEY: right(gfids)}), *map(at, names))
+            assert names[0].decode() not in await tree.vol.listdir("/")
+
+    run(main, seed=1)
+
+
+def test_a_subtree_that_missed_a_replacement_does_not_move_the_old_file():
+    async def main():
+        async with served_tree(2, self_heal_daemon=False) as tree:
+            vol = tree.vol
+            await vol.mkdir("/done")
+            await vol.write_bytes("/job", b"old")
+            async with tree.offline("n0"):
+                await vol.unlink("/job")
+                await vol.write_bytes("/job", b"new!")
+            await vol.rename("/job", "/done/job")
+            assert (await vol.heal()).clean
+            assert await vol.listdir("/done") == ["job"]
+            assert await vol.read_bytes("/done/job") == b"new!"
+
+    run(main, seed=1)
+
+
+def test_a_subtree_that_missed_the_removal_of_a_hard_link_does_not_keep_both_names():
+    async def main():
+        async with served_tree(2, self_heal_daemon=False) as tree:
+            vol = tree.vol
+            await vol.mkdir("/backup")
+            await vol.write_bytes("/f", b"data")
+            await vol.link("/f", "/backup/f")
+            async with tree.offline("n0"):
+                await vol.unlink("/f")
+            await vol.rename("/backup/f", "/f")
+            assert (await vol.heal()).clean
+            async with tree.offline("n1"):
+                assert (sorted(await vol.listdir("/")), await vol.listdir("/backup")) == (["backup", "f"], [])
 
     run(main, seed=1)

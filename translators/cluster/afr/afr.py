@@ -48,7 +48,7 @@ from volgraph.graph.answers import answers_of, replies_at_once
 from volgraph.graph.errors import CopiesDiffer
 from volgraph.graph.free_paths import FREE_PATH_KEY
 from volgraph.graph.keys import SUSPECT_KEY
-from volgraph.graph.missed import MISSED_KEY, expecting
+from volgraph.graph.missed import MISSED_KEY, expected_by, expecting
 from volgraph.graph.ways import Way
 
 from .assembly import Assembly
@@ -180,7 +180,7 @@ class Afr(Assembly):
 
     async def rmdir(self, call: Call, loc: Loc, xflags: int = 0) -> Removed:
         inside = await object_at(self, call, loc)
-        seen = expecting(inside.gfid)
+        seen = expected_by(call) or expecting(inside.gfid)
         return (await self.name_changes.change((loc,), inside, seen, Translator.rmdir, call, loc, xflags)).reply
 
     async def rename(self, call: Call, old: Loc, new: Loc) -> Renamed:

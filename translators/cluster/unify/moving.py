@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from volgraph.graph import NULL_GFID, Call, Loc, Removed, Renamed, Translator, fan_out
+from volgraph.graph.missed import expected_by, refuse_others
 
 from ..one_reply import first_error
 from .dead_disks import dead_as_away
@@ -37,6 +38,7 @@ async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
         plain = call.with_xdata(None)
         target = await object_or_none(members, plain, new)
         source = await object_at(members, plain, old)
+        refuse_others(expected_by(call), None if target is None else target.gfid, source.gfid)
         if target is not None and target.gfid == source.gfid:
             return await _stay(members, call, old, new, source, target)
         movers = members.children_up if source.is_dir else holders_at(source)

@@ -17,6 +17,7 @@ import errno
 from contextlib import suppress
 
 from volgraph.graph import Call, Gfid, Loc, Made, Removed, Translator, fail, fan_out
+from volgraph.graph.missed import expected_by, refuse_others
 
 from ..one_reply import first_error
 from .debts import owe_for
@@ -76,6 +77,7 @@ async def unlink(members: Members, call: Call, loc: Loc, xflags: int) -> Removed
         found = await object_at(members, call.with_xdata(None), loc)
         if found.is_dir:
             raise fail(errno.EISDIR, loc.name)
+        refuse_others(expected_by(call), found.gfid)
         holders = holders_at(found)
         if found.trouble is not None and found.is_away and question_of(call) is not None:
             raise found.trouble  # an afr above has to know what stood there
@@ -157,6 +159,7 @@ async def rmdir(members: Members, call: Call, loc: Loc, xflags: int) -> Removed:
         found = await object_at(members, call.with_xdata(None), loc)
         if not found.is_dir:
             raise fail(errno.ENOTDIR, loc.name)
+        refuse_others(expected_by(call), found.gfid)
         if not await is_empty(members.namespace, members.own_call(), found.gfid):
             raise fail(errno.ENOTEMPTY, loc.name)
         outcomes = await members.ask_children(Translator.rmdir, call, loc, xflags)

@@ -46,6 +46,7 @@ from volgraph.graph.missed import (
     Stood,
     copy_tag,
     empty,
+    expected_by,
     expecting,
     ours,
     unpack,
@@ -279,7 +280,8 @@ class Move(NameChange[Renamed]):
             unseen = self.seen is not None and _may_be_unseen(self.transaction.afr, replaced, self.seen)
             self.in_the_way = replaced.is_dir or unseen
         if self.error is None and not self.in_the_way:
-            self.asks = {STOOD_KEY: expecting(NULL_GFID if replaced is None else replaced.gfid, self.old.gfid)}
+            gone = NULL_GFID if replaced is None else replaced.gfid
+            self.asks = {STOOD_KEY: expected_by(self.call) or expecting(gone, self.old.gfid)}
             yield from super().operate()
 
 
@@ -325,7 +327,7 @@ class NameChanges:
     async def unlink(self, call: Call, loc: Loc, gfid: Gfid, xflags: int) -> Removed:
         """`gfid`: the object at the name, as far as that is known."""
         afr = self._afr
-        seen, state = expecting(loc.gfid), afr.copies.inodes.known(gfid)
+        seen, state = expected_by(call) or expecting(loc.gfid), afr.copies.inodes.known(gfid)
         if state is not None and state.missed_link and (losing := await would_lose_it(afr, call, loc.parent, gfid)):
             how = call, Translator.unlink, (loc, xflags), False, {STOOD_KEY: seen}, (loc,)
             spared: Change[Removed] = await self._change_alone(call, (loc,), None, how, losing)
@@ -520,7 +522,7 @@ class NameChanges:
                 await spare(replaced.gfid)
             folder = Loc(replaced.gfid) if replaced is not None and replaced.is_dir else None
             gone = NULL_GFID if replaced is None else replaced.gfid
-            touched, seen = (old, new), expecting(gone, old.gfid)
+            touched, seen = (old, new), expected_by(call) or expecting(gone, old.gfid)
             try:
                 if folder is None:
                     done = self.attempt(touched, seen, Translator.rename, call, touched)
