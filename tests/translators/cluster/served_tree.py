@@ -30,7 +30,10 @@ class Tree:
         server = Server("server", [top], listen_port=PORT, auth={top.name: "*"})
         await self.stack.enter_async_context(volgraph.Graph(server, simulated(1, top.name, self.network)))
         await anyio.sleep(2)
-        return Client(f"to-{top.name}", remote_host=top.name, remote_port=PORT, remote_subvolume=top.name)
+        return self.client(top.name)
+
+    def client(self, name: str) -> Client:
+        return Client(f"to-{name}", remote_host=name, remote_port=PORT, remote_subvolume=name)
 
     async def mirror(self, name: str, depths: tuple[int, ...], **options: Any) -> Translator:
         """A mirror with one served subtree for each of the `depths`. Depth 0 is a brick."""
@@ -41,9 +44,9 @@ class Tree:
             children.append(await self.serve(node))
         return Afr(name, children, **options)
 
-    async def open(self, top: Translator) -> None:
+    async def open(self, top: Translator, host: str = "client") -> None:
         self.nodes[top.name] = top
-        opening = volgraph.open(top, wait=60, seams=simulated(1, "client", self.network))
+        opening = volgraph.open(top, wait=60, seams=simulated(1, host, self.network))
         self.vol = await self.stack.enter_async_context(opening)
 
     @asynccontextmanager

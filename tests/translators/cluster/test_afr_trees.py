@@ -5,11 +5,12 @@ import errno
 import anyio
 import pytest
 
-from tests.translators.cluster.served_tree import empty_tree, put, served_tree
+from tests.translators.cluster.served_tree import empty_tree, put, record_fops, served_tree
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Loc
 from volgraph.graph.missed import STOOD_KEY, expecting
 from volgraph.testing import run
 from volgraph.translators import Afr, Memory, Unify
+from volgraph.translators.cluster.afr.reads import indices
 
 
 def at(name):
@@ -119,5 +120,52 @@ def test_a_subtree_that_missed_the_removal_of_a_hard_link_does_not_keep_both_nam
             assert (await vol.heal()).clean
             async with tree.offline("n1"):
                 assert (sorted(await vol.listdir("/")), await vol.listdir("/backup")) == (["backup", "f"], [])
+
+    run(main, seed=1)
+
+
+# --- the joined heal index --------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("action", ["start", "status", "heal"])
+def test_the_cost_of_a_healthy_tree_does_not_grow_with_its_files(monkeypatch, action):
+    seen = record_fops(monkeypatch)
+
+    async def fops_with(files):
+        async with served_tree(2) as tree:
+            for number in range(files):
+                await tree.vol.write_bytes(f"/f{number}", b"x")
+            await tree.vol.fsync("/")
+            await anyio.sleep(1300)  # until the last generation number is written
+            seen.clear()
+            if action == "start":
+                await tree.open(Afr("n", [tree.client("n0"), tree.client("n1")]), host="second")
+            elif action == "status":
+                assert (await tree.vol.health()).verdict == "healthy"
+            else:
+                assert (await tree.vol.heal()).clean
+            await anyio.sleep(5)
+            return len(seen)
+
+    few, many = (run(lambda files=files: fops_with(files), seed=1).value for files in (3, 30))
+    assert 0 < few == many
+
+
+def test_a_heal_finds_missed_writes_through_the_index_of_a_served_mirror(monkeypatch):
+    monkeypatch.setattr(indices, "ENTRY_BYTES", 50_000)  # several pages
+
+    async def main():
+        async with served_tree(2, self_heal_daemon=False) as tree:
+            vol, paths = tree.vol, [f"/f{number}" for number in range(7)]
+            for path in paths:
+                await vol.write_bytes(path, b"old")
+            await vol.fsync("/")
+            async with tree.offline("n0"):
+                for path in paths[1:]:
+                    await put(vol, path, "r+", b"new")
+            async with tree.offline("n10"):
+                assert len((await vol.heal()).healed) == 6
+            async with tree.offline("n1"):
+                assert [await vol.read_bytes(path) for path in paths] == [b"old", *[b"new"] * 6]
 
     run(main, seed=1)

@@ -45,7 +45,7 @@ reads: how a read finds a good copy
     sure_look            a name, while no client can change it
     without_gfid         gives a gfid to an object that a lookup finds without one
     listing              the directory of one child
-    indices              the objects that bear marks on one child
+    indices              read the heal indices of a child; serve their union to a mirror above
     listed_copies        learn from a listing which copies of its objects are good
     joined_listing, missing_names    the names of all copies in one listing
     names_beside         the names that a copy has for an object in one directory

@@ -50,6 +50,7 @@ from volgraph.graph.free_paths import FREE_PATH_KEY
 from volgraph.graph.keys import SUSPECT_KEY
 from volgraph.graph.missed import MISSED_KEY, expected_by, expecting
 from volgraph.graph.ways import Way
+from volgraph.translators.storage.heal_index import INDEX_GFID_OF_KEY
 
 from .assembly import Assembly
 from .changelog import NOBODY
@@ -63,6 +64,7 @@ from .own_keys import hide_own, refuse_hidden, refuse_own, without_own
 from .reads.along_a_way import lookup_along
 from .reads.glances import glances, is_plain, takes_glances
 from .reads.glancing import glance
+from .reads.indices import INDEX_AT, INDICES
 from .reads.inspecting import nothing_is_marked
 from .reads.joined_listing import Ask, Compare, JoinedListing
 from .reads.listed_copies import compare_listed
@@ -173,6 +175,8 @@ class Afr(Assembly):
         return await self.name_changes.link(call, there, new)
 
     async def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Removed:
+        if loc.parent in INDEX_AT:
+            raise fail(errno.EPERM, f"{self.name}: only its own healer removes entries from its index")
         gfid = loc.gfid if _told(call, loc) else await self._there(call, loc)
         if not self.copies.all_good(gfid):
             await self._spare_versions(gfid)
@@ -277,6 +281,9 @@ class Afr(Assembly):
         return self.files.open(call, loc, flags, fd)
 
     async def opendir(self, call: Call, loc: Loc, fd: Fd) -> Acknowledged:
+        if loc.gfid in INDEX_AT:
+            await self.indices.open(fd, loc.gfid)
+            return Acknowledged()
         return await self.files.opendir(call, loc, fd)
 
     async def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Data:
@@ -370,11 +377,15 @@ class Afr(Assembly):
     # --- listings ----------------------------------------------------------------------------------------------
 
     async def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Entries:
+        if fd.gfid in INDEX_AT:
+            return self.indices.page(fd, size, offset)
         return await self._list(call, fd, size, offset, lambda child, at: child.readdir(call, fd, size, at))
 
     async def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> Entries:
         """Only entries whose copy is known to be good have attributes. For the others the caller needs a lookup. With
         `strict-reads` no entry has any: another client may have left that copy behind since."""
+        if fd.gfid in INDEX_AT:
+            return self.indices.page(fd, size, offset)
         if self._is_looked_after and (reply := await self._list_unmarked(call, fd, size, offset)):
             return reply
         listing, marks = self._slot(fd).listing, None
@@ -454,6 +465,8 @@ class Afr(Assembly):
     async def getxattr(self, call: Call, loc: Loc, name: str | None) -> Xattrs:
         if name == MISSED_KEY:
             return await record_of_another(self, call)
+        if name is not None and name in INDICES and call.pid < 0:
+            return Xattrs({name: bytes(INDEX_GFID_OF_KEY[name])})
         refuse_hidden(self.copies.keys, name)
         return hide_own(self.copies.keys, await self._read(Translator.getxattr, call, loc, name))
 

@@ -58,6 +58,7 @@ from .locks.application_locks import ApplicationLocks
 from .locks.caller_locks import CallerLocks
 from .locks.open_files import OpenFiles
 from .reads.choice import ReadChoice
+from .reads.indices import JoinedIndices
 from .reads.names_beside import NamesBeside
 from .replica_set import ReplicaSet
 
@@ -74,6 +75,7 @@ class Assembly(ReplicaSet):
     name_changes: NameChanges = attrs.field(init=False, repr=False)
     known: KnownChildren = attrs.field(init=False, repr=False)
     crawler: Crawler = attrs.field(init=False, repr=False)
+    indices: JoinedIndices = attrs.field(init=False, repr=False)
     absences: Absences = attrs.field(init=False, repr=False)
     told_behind: ToldBehind = attrs.field(init=False, repr=False)
     doing_without: DoingWithout = attrs.field(init=False, repr=False)
@@ -107,6 +109,7 @@ class Assembly(ReplicaSet):
         self.known = KnownChildren(self, milestones, self.take_part)
         self.filling = self.known.filling
         self.healer = self.crawler = Crawler(self)
+        self.indices = JoinedIndices(self)
         if self.name in [node.name for node in children_first(self)[:-1] if isinstance(node, ReplicaSet)]:
             raise fail(errno.EINVAL, f"{self.name}: an afr below it has the same name, and would share its locks")
 

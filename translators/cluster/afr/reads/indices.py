@@ -1,17 +1,28 @@
-"""The objects that bear marks, as the bricks below one child list them."""
+"""Heal indices: reading those of a child, and serving their union to a mirror above.
+
+A mirror in the same graph reads the bricks below an afr directly. One that reaches the afr through a server, or through
+a translator such as a cipher, reads the afr's joined index. Without it, that mirror would walk the whole tree for every
+heal and every `status`.
+"""
 
 from __future__ import annotations
 
 import errno
 from collections.abc import Iterable, Sequence
 
-from volgraph.graph import ROOT_LOC, Call, Entry, Gfid, State, Translator
+from volgraph.graph import ROOT_LOC, Call, Entries, Entry, Fd, Gfid, State, Translator, fail
+from volgraph.translators.storage.heal_index import DIRTY_KEY, INDEX_GFID_OF_KEY, XATTROP_KEY
 
+from ..replica_set import ReplicaSet
 from .listing import entries_of
 
-MISSED, UNDER_CHANGE = "glusterfs.xattrop_index_gfid", "glusterfs.xattrop_dirty_gfid"
+MISSED, UNDER_CHANGE = XATTROP_KEY, DIRTY_KEY
 INDICES = (MISSED, UNDER_CHANGE)
 """The virtual directories in which a brick lists the objects that bear marks."""
+INDEX_AT = {INDEX_GFID_OF_KEY[index]: index for index in INDICES}
+"""The same, by the gfid of the virtual directory."""
+ENTRY_BYTES = 256
+"""An upper bound for the size of one index entry in a reply."""
 
 
 async def index_of(node: Translator, call: Call, indices: Sequence[str] = INDICES) -> set[Gfid] | None:
@@ -51,3 +62,33 @@ def _gfids_of(entries: Iterable[Entry]) -> set[Gfid]:
         except ValueError:
             continue
     return found
+
+
+class JoinedIndices:
+    """The indices of an afr as read-only directories. Each lists what the online replicas list."""
+
+    def __init__(self, afr: ReplicaSet) -> None:
+        self._afr = afr
+
+    async def open(self, fd: Fd, gfid: Gfid) -> None:
+        """Take a snapshot of the index directory `gfid`.
+
+        Raises ENODATA if a replica has no index or is a GlusterFS brick, which indexes only its own volume's keys.
+        """
+        afr = self._afr
+        if not afr.copies.quorum.met(afr.copies.up):
+            raise fail(errno.ENOTCONN, f"{afr.name}: too few children are up")
+        indexes_all_keys = not any(node.state is State.UP for node in afr.servers) or afr.reaches_only_our_servers
+        marked = await afr.healer.marked([INDEX_AT[gfid]]) if indexes_all_keys else None
+        if marked is None:
+            raise fail(errno.ENODATA, INDEX_AT[gfid])
+        fd.slots[self] = sorted(marked)
+
+    def page(self, fd: Fd, size: int, offset: int) -> Entries:
+        """List a part of the snapshot. Raises EBADF if `fd` was not opened here."""
+        marked: list[Gfid] | None = fd.slots.get(self)
+        if marked is None:
+            raise fail(errno.EBADF, fd.gfid)
+        end = offset + max(1, size // ENTRY_BYTES)
+        entries = [Entry(gfid.text.encode(), after) for after, gfid in enumerate(marked[offset:end], offset + 1)]
+        return Entries(entries, end >= len(marked))
