@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from .futures import ReplyFuture
 from .lazy_attrs import define
 from .seams import Seams
-from .tasks import Tasks
+from .tasks import Tasks, discard
 from .translator import GraphServices, Translator
 
 R = TypeVar("R")
@@ -67,7 +67,7 @@ class TasksOfBranch(Tasks):
 
     def start_daemon(self, work: Coroutine[Any, Any, None]) -> None:
         if self._stopped:
-            work.close()
+            discard(work)
             return
         self._own = [each for each in self._own if self._whole.runs(each)]
         self._own.append(work)

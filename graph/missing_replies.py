@@ -6,7 +6,6 @@ Only classes from outside volgraph are watched: mypy has looked at the others.
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Awaitable, Callable, Mapping
 from functools import lru_cache, partial
 from inspect import isawaitable, iscoroutinefunction
@@ -87,9 +86,7 @@ def _plain(node: Translator, name: str, method: Fop, /, *args: Any, **kwargs: An
         reply = _looked_at(node, name, answer.value)
         return answer if reply is answer.value else ReadyReply(reply)
     if type(answer) is CoroutineType and _is_of_plugin(answer):
-        watching = _later(answer, node, name, method, args, kwargs)
-        weakref.finalize(watching, answer.close).atexit = False  # a graph that ends closes work that has not begun
-        return watching
+        return _later(answer, node, name, method, args, kwargs)
     return answer if isawaitable(answer) else NoReply(_why(node, name, _kind(answer), "async"))
 
 

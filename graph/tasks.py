@@ -8,7 +8,8 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import copy_context
 from functools import partial
-from types import TracebackType, coroutine
+from inspect import CORO_CREATED, getcoroutinestate
+from types import CoroutineType, TracebackType, coroutine
 from typing import Any, TypeVar
 
 import anyio
@@ -38,6 +39,8 @@ class Tasks:
         self._new_daemons: list[Coroutine[Any, Any, None]] = []
         self._not_begun: dict[Coroutine[Any, Any, None], Coroutine[Any, Any, None]] = {}
         """What runs each daemon whose task has not begun."""
+        self._starter: Coroutine[Any, Any, None] | None = None
+        """The coroutine of `_start_daemons`, until its task has begun."""
         self._wake_starter: ReplyFuture[None] = ReplyFuture()
         """Settled when `_new_daemons` has something to start."""
         self._finishing = False
@@ -63,7 +66,8 @@ class Tasks:
         self._cancellations = self._count_cancellations()
         self._workers = anyio.create_task_group()
         await self._workers.__aenter__()
-        self._workers.start_soon(self._start_daemons)
+        self._starter = self._start_daemons()
+        self._workers.start_soon(lambda coroutine: coroutine, self._starter)
         return self
 
     def _count_cancellations(self) -> int:
@@ -91,6 +95,8 @@ class Tasks:
         for scope in self._daemons.values():
             if scope is not None:
                 scope.cancel()
+        if self._starter is not None:  # asyncio may have cancelled it before its first step
+            self._spawn_new_daemons()
         cancelled: BaseException | None = None
         with anyio.move_on_after(DRAIN_SECONDS, shield=True) as limit:
             while self._working or self._daemons:
@@ -118,18 +124,20 @@ class Tasks:
             if group.exceptions != (error,):  # the caller's own error is raised by itself, in no group
                 raise
         finally:
-            for running in self._not_begun.values():
-                running.close()  # or Python warns that it was never awaited
+            self._no_more_daemons = True
+            for work in [self._starter, *self._not_begun.values(), *self._new_daemons]:
+                if work is not None:
+                    discard(work)
 
     def start(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
         """Run a coroutine beside its caller, and return the future of its result. ENOTCONN: it was cancelled, by the
         end of the graph, or on asyncio by a program that cancels every task of its loop."""
         if self._workers is None:
-            work.close()
+            discard(work)
             raise RuntimeError("the graph is not open: nothing can be started on it")
         future: ReplyFuture[R] = ReplyFuture()
         if self._closed:
-            work.close()
+            discard(work)
             future.reject(fail(errno.ENOTCONN, "the graph was closed"))
             return future
         self._working += 1
@@ -191,10 +199,10 @@ class Tasks:
         May also be called in a callback of the event loop, where a task group cannot start a task.
         """
         if self._workers is None:
-            work.close()
+            discard(work)
             raise RuntimeError("the graph is not open: nothing can be started on it")
         if self._no_more_daemons:
-            work.close()
+            discard(work)
             return
         self._daemons[work] = None
         self._new_daemons.append(work)
@@ -211,30 +219,34 @@ class Tasks:
             scope.cancel()
         elif work in self._daemons:  # its task has not begun, and will find nothing to do
             del self._daemons[work]
-            work.close()
+            discard(work)
 
     def surface(self, bug: Exception) -> None:
         """Close the graph with an error that no caller waits for. The program that opened the graph gets it."""
         self.start_daemon(_raised(bug))
 
     async def _start_daemons(self) -> None:
-        assert self._workers is not None
+        self._starter = None
         try:
             while True:
-                new, self._new_daemons = self._new_daemons, []
-                for work in new:
-                    running = self._not_begun[work] = self._run_daemon(work)
-                    self._workers.start_soon(lambda coroutine: coroutine, running)
+                self._spawn_new_daemons()
                 self._wake_starter = ReplyFuture()
                 await self._wake_starter
         finally:
             self._no_more_daemons = True
             # Also those whose task was made: if a program on asyncio cancels every task of its loop, it never begins.
             for work in [work for work, scope in self._daemons.items() if scope is None]:
-                work.close()
+                discard(work)
                 del self._daemons[work]
             self._new_daemons.clear()
             self._wake_when_idle()
+
+    def _spawn_new_daemons(self) -> None:
+        assert self._workers is not None
+        new, self._new_daemons = self._new_daemons, []
+        for work in new:
+            running = self._not_begun[work] = self._run_daemon(work)
+            self._workers.start_soon(lambda coroutine: coroutine, running)
 
     async def _run_daemon(self, work: Coroutine[Any, Any, None]) -> None:
         del self._not_begun[work]
@@ -259,7 +271,7 @@ class Tasks:
     def _ended(self, cancel: Callable[[], object], work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
         """Called however the task ended. A task that was cancelled before its first step never reached `_run`."""
         self._cancel_work.discard(cancel)
-        work.close()
+        discard(work)
         if not future.settled:
             future.reject(fail(errno.ENOTCONN, "the graph was closed" if self._finishing else "cancelled"))
         if work in self._guards:
@@ -271,6 +283,19 @@ class Tasks:
     def _wake_when_idle(self) -> None:
         if not self._working and not self._daemons and self._idle is not None:
             self._idle.resolve(None)
+
+
+def discard(work: Coroutine[Any, Any, Any]) -> None:
+    """Close a coroutine and, if it has not started, the coroutines among its arguments.
+
+    A translator often calls its child first and passes the resulting coroutine to one of its own. Closing only the
+    outer one would make Python warn that the inner one was never awaited.
+    """
+    if isinstance(work, CoroutineType) and work.cr_frame is not None and getcoroutinestate(work) == CORO_CREATED:
+        for argument in work.cr_frame.f_locals.values():
+            if isinstance(argument, CoroutineType) and getcoroutinestate(argument) == CORO_CREATED:
+                discard(argument)
+    work.close()
 
 
 async def _raised(bug: Exception) -> None:

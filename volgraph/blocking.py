@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
@@ -17,8 +17,8 @@ class Blocking:
 
     _wrapped: Any
 
-    def _wait(self, work: Coroutine[Any, Any, R]) -> R:
-        """Run a coroutine on the event loop of the object, and return its result."""
+    def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call an async function on the event loop of the object, and return its result."""
         raise NotImplementedError
 
 
@@ -31,7 +31,7 @@ class blocking(Generic[A, P, R]):
     def __get__(self, owner: Blocking, kind: type | None = None) -> Callable[P, R]:
         @functools.wraps(self._method)
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
-            return owner._wait(self._method(owner._wrapped, *args, **kwargs))
+            return owner._wait(self._method, owner._wrapped, *args, **kwargs)
 
         return call
 
@@ -113,7 +113,7 @@ class iterating(Generic[A, P, R]):
                     steps.clear()
                 return value
 
-            while (value := owner._wait(step())) is not None:
+            while (value := owner._wait(step)) is not None:
                 yield value
 
         @functools.wraps(self._method)
@@ -133,27 +133,11 @@ class entering(Generic[A, P, R]):
         @functools.wraps(self._method)
         @contextmanager
         def entered(*args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
-            async def enter() -> R:
-                return await inner.__aenter__()
-
-            async def leave() -> None:
-                await inner.__aexit__(None, None, None)
-
             inner = self._method(owner._wrapped, *args, **kwargs)
-            value = owner._wait(enter())
+            value = owner._wait(inner.__aenter__)
             try:
                 yield value
             finally:
-                owner._wait(leave())
+                owner._wait(inner.__aexit__, None, None, None)
 
         return entered
-
-
-def at_once(work: Coroutine[Any, Any, R]) -> R:
-    """The result of a coroutine that never has to wait, without the event loop."""
-    try:
-        work.send(None)
-    except StopIteration as end:
-        result: R = end.value
-        return result
-    raise RuntimeError("the coroutine waits")

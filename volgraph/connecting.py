@@ -65,10 +65,10 @@ def connect_sync(
         thread, keeper = LoopThread(), None
         try:
             graph = unused or graph_in_use(source)
-            graph = graph or thread.wait(linked(source, top, wait, params, types, dialect, seams))
+            graph = graph or thread.wait(linked, source, top, wait, params, types, dialect, seams)
             keeper = Keeper.of(graph, seconds(wait), shared=seams is None, thread=thread)
             assert keeper.thread is not None
-            volume = keeper.thread.wait(keeper.volume())
+            volume = keeper.thread.wait(keeper.volume)
             if volume is not None:
                 blocking = VolumeSync(volume, keeper.thread, keeper.stop_thread)
                 _volumes.add(blocking)

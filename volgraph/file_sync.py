@@ -7,21 +7,22 @@ import gc
 import io
 import os
 import warnings
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from operator import attrgetter
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeAlias, TypeVar, cast
+from operator import attrgetter, index
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
 from volgraph.graph.lazy_attrs import frozen
 
-from .blocking import Blocking, at_once, blocking
+from .blocking import Blocking, blocking
 from .errors import OfOneProcess, StrPath
 from .files import IO_BYTES_MAX, File, octets
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
 
+P = ParamSpec("P")
 R = TypeVar("R")
 
 BUFFER_BYTES = 128 << 10
@@ -35,7 +36,7 @@ BufferedFile: TypeAlias = io.BufferedReader | io.BufferedWriter | io.BufferedRan
 class Owner(Protocol):
     """The volume of a file."""
 
-    def _wait(self, work: Coroutine[Any, Any, R]) -> R: ...
+    def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
     def _later(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run it before the next call on the volume, or when the volume is closed."""
@@ -70,8 +71,8 @@ class FileSync(OfOneProcess, Blocking, io.RawIOBase):
     def __repr__(self) -> str:
         return f"<{'closed' if self.closed else 'open'} FileSync {self.name!r}>"
 
-    def _wait(self, work: Coroutine[Any, Any, R]) -> R:
-        return self._owner._wait(work)
+    def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return self._owner._wait(function, *args, **kwargs)
 
     @property
     def name(self) -> StrPath:
@@ -86,22 +87,22 @@ class FileSync(OfOneProcess, Blocking, io.RawIOBase):
     yes. The program would get a ValueError, "write to closed file", and go on."""
 
     def readable(self) -> bool:
-        at_once(self._wrapped.tell())  # ValueError: it is closed
+        self._wrapped._tell()  # ValueError: it is closed
         return self._wrapped._mode.readable
 
     def writable(self) -> bool:
-        at_once(self._wrapped.tell())
+        self._wrapped._tell()
         return self._wrapped._mode.writable
 
     def seekable(self) -> bool:
-        at_once(self._wrapped.tell())
+        self._wrapped._tell()
         return True
 
     # --- reading ---------------------------------------------------------------------------------------------------
 
     def read(self, size: int | None = -1) -> bytes:
         """Read at most `size` bytes from the position on, or up to the end of the file."""
-        return self._wait(self._wrapped.read(size))
+        return self._wait(self._wrapped.read, size)
 
     def readall(self) -> bytes:
         return self.read()
@@ -110,7 +111,7 @@ class FileSync(OfOneProcess, Blocking, io.RawIOBase):
         """Fill `buffer` from the position on. Returns the number of bytes read."""
         view = memoryview(buffer).cast("B")
         start = self.tell()
-        data = self._wait(self._wrapped.pread_buffer(len(view), start))
+        data = self._wait(self._wrapped.pread_buffer, len(view), start)
         view[: len(data)] = data  # in this thread: after an interrupt the buffer may be gone
         self.seek(start + len(data))
         return len(data)
@@ -139,41 +140,43 @@ class FileSync(OfOneProcess, Blocking, io.RawIOBase):
             self._left_behind.append((self.tell(), kept))
             self.seek(len(kept), os.SEEK_CUR)
             return len(kept)
-        return sum(self._wait(self._wrapped.write(piece)) for piece in unchanging(data))
+        return sum(self._wait(self._wrapped.write, piece) for piece in unchanging(data))
 
     def pwrite(self, data: ReadableBuffer, offset: int) -> int:
         """Write all of `data` at `offset`, or at the end if the file was opened for appending. Returns the length."""
         done = 0
         for piece in unchanging(data):
-            done += self._wait(self._wrapped.pwrite(piece, offset + done))
+            done += self._wait(self._wrapped.pwrite, piece, offset + done)
         return done
 
     def truncate(self, size: int | None = None) -> int:
         """Cut or extend the file to `size`, or to the position. The position does not change."""
-        return self._wait(self._wrapped.truncate(size))
+        return self._wait(self._wrapped.truncate, size)
 
     # --- position and locks ----------------------------------------------------------------------------------------
 
     def tell(self) -> int:
-        return at_once(self._wrapped.tell())
+        return self._wrapped._tell()
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         """As `File.seek`."""
-        seeking = self._wrapped.seek(offset, whence)
-        return at_once(seeking) if whence in (os.SEEK_SET, os.SEEK_CUR) else self._wait(seeking)
+        if whence in (os.SEEK_SET, os.SEEK_CUR):
+            start = self._wrapped._tell()
+            return self._wrapped._move_to(index(offset) + (start if whence == os.SEEK_CUR else 0))
+        return self._wait(self._wrapped.seek, offset, whence)
 
     @contextmanager
     def lock(self, start: int = 0, length: int = 0, shared: bool = False, wait: bool = True) -> Iterator[None]:
         """As `File.lock`."""
         lock = self._wrapped.lock(start, length, shared, wait)
-        self._wait(lock.__aenter__())
+        self._wait(lock.__aenter__)
         try:
             yield
         except BaseException:
             with suppress(OSError):  # the error of the `with` body says more than this one
-                self._wait(lock.__aexit__(None, None, None))
+                self._wait(lock.__aexit__, None, None, None)
             raise
-        self._wait(lock.__aexit__(None, None, None))
+        self._wait(lock.__aexit__, None, None, None)
 
     pread = blocking(File.pread)
     allocate = blocking(File.allocate)
@@ -185,7 +188,7 @@ class FileSync(OfOneProcess, Blocking, io.RawIOBase):
     def flush(self) -> None:
         """As `File.flush`. This object itself holds nothing back."""
         if self._left_behind is None:
-            self._wait(self._wrapped.flush())
+            self._wait(self._wrapped.flush)
 
     def close(self) -> None:
         """Once is enough: a volume that was closed has closed its files."""
@@ -198,7 +201,7 @@ class FileSync(OfOneProcess, Blocking, io.RawIOBase):
             self._owner._later(partial(_write_and_close, self._wrapped, self._left_behind))
         else:
             try:
-                self._wait(self._wrapped.close())
+                self._wait(self._wrapped.close)
             except Exception:
                 raise
             except BaseException:  # an interrupt, perhaps before anything was done

@@ -220,12 +220,18 @@ class File(OfOneProcess):
             target = (await self.stat()).st_size + offset
         else:
             raise ValueError(f"invalid whence: {whence}")
+        return self._move_to(target)
+
+    def _move_to(self, target: int) -> int:
         if not 0 <= target <= OFFSET_MAX:
             raise self._named(fail(errno.EINVAL))
         self._position = target
         return target
 
     async def tell(self) -> int:
+        return self._tell()
+
+    def _tell(self) -> int:
         self._check(True)
         return self._position
 

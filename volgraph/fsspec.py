@@ -563,10 +563,10 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         held, transaction = Held(self._shared, volume, path, mode), transaction_of(self)
         if transaction is None:  # `autocommit=False`
             self.transaction.files.append(held)
-            return Uncommitted(held, self._opened_file(held.temp, "xb"))
+            return Uncommitted(held, lambda: self._opened_file(held.temp, "xb"))
         transaction.refuse_if_stopped(path)
         transaction.add(held)
-        file = Uncommitted(held, self._opened_file(held.temp, "xb"))
+        file = Uncommitted(held, lambda: self._opened_file(held.temp, "xb"))
         try:
             transaction.refuse_if_stopped(path)  # another thread may have ended it meanwhile
         except OSError:

@@ -15,6 +15,7 @@ from fsspec import AbstractFileSystem
 from volgraph.graph.futures import running_loop
 
 from .fsspec_transactions import around, blocks_here
+from .loop_thread import await_on
 
 if TYPE_CHECKING:
     from .fsspec import VolumeFileSystem
@@ -35,13 +36,13 @@ def on_its_loop(method: M) -> M:
         opened = shared.ready()
         if opened is None:
             opened = await asyncio.to_thread(shared.open)
-        loop, work = opened.volume._portal.loop, method(self, *args, **kwargs)
+        loop = opened.volume._portal.loop
         if running_loop() is not loop:
             with shared.call(opened):
-                return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
+                return await await_on(loop, method, self, *args, **kwargs)
         if (tasks := _begun.get(None)) is not None and (task := asyncio.current_task()) is not None:
             tasks.add(task)
-        return await work
+        return await method(self, *args, **kwargs)
 
     return run  # type: ignore[return-value]
 
@@ -75,6 +76,6 @@ def blocking_twin(name: str, usual: Callable[..., Any]) -> Callable[..., Any]:
                 for task in tasks - {asyncio.current_task()}:
                     task.cancel()
 
-        return self._shared.run(lambda volume: volume._wait(work()))
+        return self._shared.run(lambda volume: volume._wait(work))
 
     return call

@@ -8,24 +8,23 @@ import io
 import os
 import re
 import shutil
-from collections.abc import Awaitable, Coroutine, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 from .copying.local_tree import require_room
 from .file_sync import BUFFER_BYTES, Writer, buffered, layers_above
 from .files import IO_BYTES_MAX, File
 from .fsspec_volumes import SharedVolume
+from .loop_thread import await_on
 from .paths import SYMLINKS_MAX
 from .volume import Volume
 from .volume_sync import VolumeSync
 
 if TYPE_CHECKING:
     from .fsspec import VolumeFileSystem
-
-R = TypeVar("R")
 
 WRITTEN_UNSEEN = (
     "Was written in this transaction already, though no listing shows it before the end: write it once, or use a"
@@ -170,18 +169,14 @@ def close_whole(held: Iterable[Held]) -> None:
 class Uncommitted(Writer):
     """An open file of a transaction."""
 
-    def __init__(self, held: Held, making: Coroutine[Any, Any, File]) -> None:
+    def __init__(self, held: Held, making: Callable[[], Coroutine[Any, Any, File]]) -> None:
         async def made() -> File:
-            try:
-                await held.check()
-            except BaseException:
-                making.close()
-                raise
-            return await made_or_removed(volume._wrapped, making, held.temp)
+            await held.check()
+            return await made_or_removed(volume._wrapped, making(), held.temp)
 
         volume, self._held = held.volume, held
         self.path, self.temp = held.path, held.temp
-        buffered(super().__init__, volume._opened(made()), BUFFER_BYTES)
+        buffered(super().__init__, volume._opened(made), BUFFER_BYTES)
         held.file, held.is_whole = self, True
 
     def commit(self) -> None:
@@ -225,17 +220,14 @@ class StreamedFile:
     def __init__(self, fs: VolumeFileSystem, file: File, loop: asyncio.AbstractEventLoop) -> None:
         self.fs, self._file, self._loop = fs, file, loop
 
-    async def _run(self, work: Coroutine[Any, Any, R]) -> R:
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
-
     async def read(self, length: int = -1) -> bytes:
-        return await self._run(self._file.read(length))
+        return await await_on(self._loop, self._file.read, length)
 
     async def write(self, data: bytes) -> int:
-        return await self._run(self._file.write(data))
+        return await await_on(self._loop, self._file.write, data)
 
     async def close(self) -> None:
-        await self._run(self._file.close())
+        await await_on(self._loop, self._file.close)
 
     async def __aenter__(self) -> StreamedFile:
         return self

@@ -6,12 +6,12 @@ import asyncio
 import errno
 import os
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
 from importlib.util import find_spec
 from inspect import isawaitable
-from typing import Any, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 import anyio
 
@@ -20,6 +20,7 @@ from volgraph.graph.futures import running_loop
 from .errors import CLOSED, FORKED, OWN_CALLBACK
 from .kept_locks import give_back_kept_locks
 
+P = ParamSpec("P")
 R = TypeVar("R")
 
 LOOK_SECONDS = 1.0
@@ -31,6 +32,19 @@ def loop_options() -> dict[str, bool]:
     return {"use_uvloop": find_spec("uvloop") is not None}
 
 
+async def await_on(
+    loop: asyncio.AbstractEventLoop, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs
+) -> R:
+    """Await `function(*args, **kwargs)` on the loop of another thread. RuntimeError: that loop is closed."""
+    work = function(*args, **kwargs)
+    try:
+        future = asyncio.run_coroutine_threadsafe(work, loop)
+    except RuntimeError:
+        work.close()
+        raise
+    return await asyncio.wrap_future(future)
+
+
 class OtherLoop:
     """An asyncio loop that runs in another thread. A call costs a fifth of one through anyio's portal."""
 
@@ -38,8 +52,11 @@ class OtherLoop:
         self.loop = loop
         self.process = os.getpid()
 
-    def wait(self, work: Coroutine[Any, Any, R]) -> R:
-        """Run a coroutine on the loop, and return its result. An interrupt of the waiting thread cancels it there.
+    def wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Await `function(*args, **kwargs)` on the loop and return the result. An interrupt of this thread cancels it.
+
+        The function is called on the loop. A coroutine created in this thread would never be awaited if an interrupt
+        arrived before the loop had received it.
 
         ENOTCONN: the loop has ended, or this process was forked from the one where it runs. EDEADLK: this is the thread
         of the loop.
@@ -50,8 +67,11 @@ class OtherLoop:
         results: list[R] = []
         errors: list[BaseException] = []
 
+        async def run() -> R:
+            return await function(*args, **kwargs)
+
         def start() -> None:
-            tasks.append(self.loop.create_task(work))
+            tasks.append(self.loop.create_task(run()))
             tasks[0].add_done_callback(end)
 
         def end(task: asyncio.Task[R]) -> None:
@@ -69,8 +89,6 @@ class OtherLoop:
         def give_up() -> None:
             if tasks:
                 tasks[0].cancel()
-            else:
-                work.close()
 
         try:
             if os.getpid() != self.process:
@@ -84,10 +102,11 @@ class OtherLoop:
                 if self.loop.is_closed():
                     raise OSError(errno.ENOTCONN, CLOSED)
         except BaseException:
-            if os.getpid() != self.process or running_loop() is self.loop or self.loop.is_closed():
-                work.close()  # it has not begun, or never goes on
-            else:  # an interrupt, perhaps before the work was begun. A signal handler may raise an OSError, too
-                with suppress(OSError):
+            if self.loop.is_closed():
+                for task in tasks:  # created during the loop's last iteration, so it will never run
+                    task.get_coro().close()
+            elif os.getpid() == self.process and running_loop() is not self.loop:
+                with suppress(OSError):  # an interrupt; a signal handler may raise any exception
                     self._soon(give_up)
             raise
         if errors:
@@ -101,7 +120,7 @@ class OtherLoop:
             answer = function(*args)
             return await answer if isawaitable(answer) else answer
 
-        return self.wait(called())
+        return self.wait(called)
 
     def _soon(self, call: Callable[[], object]) -> None:
         try:

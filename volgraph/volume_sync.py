@@ -11,9 +11,9 @@ import io
 import logging
 import os
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any, AnyStr, Literal, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, AnyStr, Literal, ParamSpec, TypeAlias, TypeVar, overload
 
 from volgraph.graph import Graph, State
 from volgraph.graph.futures import running_loop
@@ -30,6 +30,7 @@ from .volume import Volume
 if TYPE_CHECKING:
     from anyio.from_thread import BlockingPortal
 
+P = ParamSpec("P")
 R = TypeVar("R")
 
 log = logging.getLogger("volgraph")
@@ -134,13 +135,9 @@ class VolumeSync(OfOneProcess, Blocking):
         """
         layers = Layers.of(mode, buffering, encoding, errors, newline)
         opening = self._wrapped.open(path, layers.mode, permissions)
+        return layers.over(self._opened(lambda: opening))
 
-        async def opened() -> File:
-            return await opening
-
-        return layers.over(self._opened(opened()))
-
-    def _opened(self, opening: Coroutine[Any, Any, File]) -> FileSync:
+    def _opened(self, opening: Callable[[], Awaitable[File]]) -> FileSync:
         return FileSync(self._wait(opening), self)
 
     def __enter__(self) -> VolumeSync:
@@ -159,7 +156,7 @@ class VolumeSync(OfOneProcess, Blocking):
         with ExitStack() as steps:  # the last one first, and each of them even if others fail
             if self._when_closed is not None:
                 steps.callback(self._when_closed)
-            steps.callback(lambda: self._wait(self._wrapped.aclose()))
+            steps.callback(self._wait, self._wrapped.aclose)
             for layer in layers_above([file for file in self._wrapped._files if file._mode.writable]):
                 if not isinstance(layer, FileSync):  # it holds nothing back
                     steps.callback(layer.close)
@@ -168,10 +165,10 @@ class VolumeSync(OfOneProcess, Blocking):
     def _is_inherited(self) -> bool:
         return os.getpid() != self._portal.process
 
-    def _wait(self, work: Coroutine[Any, Any, R]) -> R:
+    def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         if self._todo:
             self._catch_up()
-        return self._portal.wait(work)
+        return self._portal.wait(function, *args, **kwargs)
 
     def _catch_up(self) -> None:
         """Write what the buffers of forgotten files held. Not in a callback of the volume, which cannot wait for it:
@@ -182,7 +179,7 @@ class VolumeSync(OfOneProcess, Blocking):
             except IndexError:  # another thread was faster
                 return
             try:
-                self._portal.wait(work())
+                self._portal.wait(work)
             except (OSError, ValueError) as error:
                 log.warning("what the buffer of an unclosed file held is lost: %s", error)
 
@@ -198,7 +195,7 @@ class VolumeSync(OfOneProcess, Blocking):
                     return await self._wrapped.probe()
             return self._wrapped.status()
 
-        return self._wait(told())
+        return self._wait(told)
 
     write_bytes = blocking(Volume.write_bytes)
     read_bytes = blocking(Volume.read_bytes)

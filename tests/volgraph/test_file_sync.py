@@ -209,7 +209,7 @@ def test_a_buffer_that_is_forgotten_is_written_with_the_next_call(vol: VolumeSyn
         with pytest.warns(ResourceWarning, match="unclosed <open FileSync '/f'>"):
             holder.clear()
 
-    vol._wait(forget())
+    vol._wait(forget)
 
     assert vol.read_bytes("/f") == b"held"
 
@@ -278,7 +278,7 @@ def test_work_is_cancelled_by_an_interrupt_that_comes_when_it_is_handed_over(
 
     monkeypatch.setattr(vol._portal, "_soon", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        vol._wait(work())
+        vol._wait(work)
 
     assert ended.wait(5)
 
@@ -318,7 +318,7 @@ def test_a_callback_that_is_refused_costs_no_forgotten_bytes(vol: VolumeSync) ->
         with pytest.raises(OSError, match="cannot use the same volume"):
             vol.exists("/f")
 
-    vol._wait(use_from_a_callback())
+    vol._wait(use_from_a_callback)
 
     assert vol.read_bytes("/f") == b"held"
 

@@ -1096,7 +1096,7 @@ def test_a_file_that_took_the_place_of_a_half_one_stays(fs: VolumeFileSystem, tm
             raise InterruptedError
 
     with pytest.raises(InterruptedError):
-        fs.volume._wait(replaced())
+        fs.volume._wait(replaced)
 
     assert (tmp_path / "got").read_bytes() == b"other"
     assert fs.cat("/put") == b"text"

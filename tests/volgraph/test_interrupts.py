@@ -4,6 +4,7 @@ Python raises KeyboardInterrupt at the next call of a function. If it calls that
 `io` calls it and ignores its errors, the interrupt is lost: a loop that writes files would go on.
 """
 
+import gc
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -16,12 +17,19 @@ import volgraph
 from volgraph import VolumeSync
 from volgraph.fsspec import VolumeFileSystem
 
-pytestmark = pytest.mark.filterwarnings("ignore")
-"""An interrupt may leave an open file, and a coroutine that nobody awaits."""
+pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
+"""An interrupt between `open` and `with` leaves the file open, as it does with Python's own files."""
 
 SPEC = "volume a\n  type storage/memory\nend-volume\n"
 CALLS_MAX = 1000
 """More than one turn of any loop here makes."""
+
+
+@pytest.fixture(autouse=True)
+def _collect_garbage() -> Iterator[None]:
+    """Make a coroutine that was never awaited fail the test that leaked it, not a later one."""
+    yield
+    gc.collect()
 
 
 @pytest.fixture

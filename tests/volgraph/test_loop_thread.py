@@ -29,7 +29,7 @@ def test_the_call_is_cancelled_on_its_loop_whatever_the_handler_raises(kind):
     loop, usual = LoopThread(), signal.signal(signal.SIGUSR1, handler)
     try:
         with pytest.raises(kind):
-            loop.wait(work())
+            loop.wait(work)
         assert ended.wait(30)
         assert ends == [(asyncio.CancelledError, "volgraph")]
     finally:

@@ -175,9 +175,9 @@ def test_a_caller_that_stands_in_the_folder_goes_on_at_its_path(a, b, mode, to, 
     with ExitStack() as stack:
         vol = in_use(stack, (a, b), mode, True, list)
         top, call = vol.graph.top, vol._wrapped._caller.making()
-        at = Loc(parent=vol._wait(vol._wrapped._find("/up/p", True)).gfid, name=b"f")
+        at = Loc(parent=vol._wait(vol._wrapped._find, "/up/p", True).gfid, name=b"f")
         take_away([a], to, leaves_a_copy)
-        vol._wait(top.unlink(Call(), attrs.evolve(at, gfid=vol._wait(top.lookup(call, at)).iatt.gfid)))
+        vol._wait(top.unlink, Call(), attrs.evolve(at, gfid=vol._wait(top.lookup, call, at).iatt.gfid))
         assert vol.heal(verify=True).clean
     assert files(to(a)) == BEFORE
     assert "up/p/f" not in common(a, b)
@@ -213,7 +213,7 @@ def test_a_walk_that_misses_a_file_takes_no_blame_off_an_old_copy(a, b, c, monke
         vol.write_bytes("/f", b"old")
     with away(b), away(c), opened((a, b, c), MODES[0], quorum_type="none") as vol:
         vol.write_bytes("/f", b"new")
-        gfid = vol._wait(vol._wrapped._find("/f", True)).gfid
+        gfid = vol._wait(vol._wrapped._find, "/f", True).gfid
     with opened((a, b, c), MODES[0]) as vol:
         monkeypatch.setattr(Walk, "to", nowhere)
-        assert vol._wait(forget_left_files(vol.graph.top, Run(), [gfid])) == []
+        assert vol._wait(forget_left_files, vol.graph.top, Run(), [gfid]) == []

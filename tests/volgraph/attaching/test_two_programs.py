@@ -347,7 +347,7 @@ def stopped(owner: Program, folder: Path) -> Iterator[str]:
 def busy(owner: Program, folder: Path) -> Iterator[str]:
     """As a notebook that computes in its event loop."""
     began, done = folder / "began", folder / "done"
-    computing = threading.Thread(target=owner.tell, args=[f"vol._wait(compute({str(began)!r}, {str(done)!r}))"])
+    computing = threading.Thread(target=owner.tell, args=[f"vol._wait(compute, {str(began)!r}, {str(done)!r})"])
     computing.start()
     while not began.exists():
         time.sleep(0.01)

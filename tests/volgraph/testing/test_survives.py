@@ -625,7 +625,6 @@ async def wait_and_promise(folder):
         (lambda folder: survives(save, nothing), nothing, {}, RuntimeError, "survives() is running already"),
     ],
 )
-@pytest.mark.filterwarnings("ignore:coroutine 'wait' was never awaited")
 def test_a_mistake_of_the_caller_is_told(work, check, options, error, told):
     with pytest.raises(error, match=re.escape(told)):
         survives(work, check, **options)

@@ -19,7 +19,7 @@ from contextlib import chdir, contextmanager, nullcontext
 from inspect import isasyncgen, isawaitable
 from itertools import islice
 from pathlib import Path
-from types import GeneratorType
+from types import CoroutineType, GeneratorType
 from typing import Any, Literal, TypeAlias
 
 import attrs
@@ -328,6 +328,8 @@ class _Trial:
                     return error
                 raise
         if isawaitable(answer) or isasyncgen(answer):
+            if isinstance(answer, CoroutineType):
+                answer.close()
             raise TypeError("check() is async: call asyncio.run() in it")
         if answer is not None:
             raise TypeError(f"check() must raise an error, such as by `assert`; it returned {answer!r}")
@@ -369,6 +371,8 @@ def _promises(answer: Any) -> Iterator[Any]:
             " asyncio.Runner, and yields between the steps"
         )
     elif isawaitable(answer):
+        if isinstance(answer, CoroutineType):
+            answer.close()
         raise TypeError("work() is async: call asyncio.run() in it")
     else:
         yield answer
