@@ -298,3 +298,75 @@ def test_delays_follow_the_seed(backend: str) -> None:
 
     assert on_a_line(test, backend, seed=1) == on_a_line(test, backend, seed=1)
     assert on_a_line(test, backend, seed=1) != on_a_line(test, backend, seed=2)
+
+
+@both_backends
+def test_messages_sent_together_are_in_flight_together(backend: str) -> None:
+    async def main() -> None:
+        line = await connected(SimNetwork(1, delay=(0.03, 0.03)))
+        for _ in range(20):
+            line.near.send([b"ab"])
+        await anyio.sleep(0.029)
+        assert not line.far_ear.heard
+        await anyio.sleep(0.002)
+        assert line.far_ear.heard == b"ab" * 20
+
+    run(main, 1, backend)
+
+
+@both_backends
+def test_latency_applies_to_one_link_and_may_differ_by_direction(backend: str) -> None:
+    async def test(line: Line) -> None:
+        line.network.set_latency("c", "s", 1, back=3)
+        line.network.set_latency("c", "another", 100)
+        line.near.send([b"request"])
+        line.far.send([b"reply"])
+        received = []
+        for pause in (0.9, 0.2, 1.8, 0.2):
+            await anyio.sleep(pause)
+            received.append(bytes(line.far_ear.heard + line.near_ear.heard))
+        assert received == [b"", b"request", b"request", b"requestreply"]
+
+    on_a_line(test, backend)
+
+
+@both_backends
+def test_a_fast_message_does_not_overtake_a_slow_one(backend: str) -> None:
+    async def test(line: Line) -> None:
+        line.network.set_latency("c", "s", 2)
+        line.near.send([b"slow "])
+        line.network.set_latency("c", "s", 0)
+        line.near.send([b"fast"])
+        await anyio.sleep(1.9)
+        assert not line.far_ear.heard
+        await anyio.sleep(0.2)
+        assert line.far_ear.heard == b"slow fast"
+
+    on_a_line(test, backend)
+
+
+@both_backends
+def test_a_frozen_host_receives_and_sends_when_it_thaws(backend: str) -> None:
+    async def test(line: Line) -> None:
+        line.near.send([b"in flight, "])
+        line.far.send([b"before"])
+        line.network.freeze("s", 3)
+        line.near.send([b"during"])
+        line.far.send([b", during"])
+        await anyio.sleep(2.9)
+        assert (line.far_ear.heard, line.near_ear.heard) == (b"", b"before")
+        await anyio.sleep(0.2)
+        assert (line.far_ear.heard, line.near_ear.heard) == (b"in flight, during", b"before, during")
+        assert not line.near_ear.over
+
+    on_a_line(test, backend)
+
+
+@both_backends
+def test_bytes_are_counted_for_the_sender(backend: str) -> None:
+    async def test(line: Line) -> None:
+        line.near.send([b"abc", b"de"])
+        line.far.send([b"f"])
+        assert line.network.bytes_sent == {"c": 5, "s": 1}
+
+    on_a_line(test, backend)

@@ -79,6 +79,16 @@ def run(
             raise
 
 
+def now() -> float:
+    """Return the virtual time, on asyncio or trio. Unlike `anyio.current_time`, this also works in a callback."""
+    loop = asyncio._get_running_loop()
+    if loop is not None:
+        return loop.time()
+    import trio
+
+    return trio.current_time()
+
+
 def call_later(seconds: float, callback: Callable[[], None]) -> None:
     """Call `callback` after some virtual time, on asyncio or trio. An error that it raises ends the run."""
     loop = asyncio._get_running_loop()

@@ -4,13 +4,16 @@
     client, server = network.at("client"), network.at("brick-a")     # what each host's graph gets as its network seam
     network.partition("client", "brick-a"); ...; network.mend()
 
-Each direction of a connection delivers in order, after a seeded delay, in pieces of seeded size. Faults:
+Messages are split into pieces of seeded size, and each piece gets its own arrival time: a seeded delay plus the latency
+of its link (`set_latency`). Any number of pieces can be in flight; each direction of a connection keeps their order.
+`bytes_sent` counts the traffic of each host. Faults:
 
 - `cut`: the connections between two hosts break; both sides hear ECONNRESET, bytes under way are lost.
 - `black_hole`: the connections between two hosts stay open, and nothing passes on them ever again; new ones work.
 - `partition`: nothing passes between two hosts, and neither side is told; after `mend` the held bytes arrive.
   In both cases each side hears ETIMEDOUT after `patience` seconds of silence, as with TCP.
 - `refuse`: a host takes no new connections (ECONNREFUSED).
+- `freeze`: a host neither reads nor sends for some seconds, like a stopped process. It executes its requests late.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from __future__ import annotations
 import errno
 import os
 import random
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count
@@ -32,13 +35,15 @@ from volgraph.graph.network import LITTLE_UNSENT, MUCH_UNSENT, Connection, Liste
 from volgraph.graph.peers import Peer
 from volgraph.graph.unix_sockets import is_path
 
-from .loop import call_later
+from .loop import call_later, now
 from .transcript import note
 
 DELAY_SECONDS: Final = (0.0002, 0.002)
 PATIENCE_SECONDS: Final = 60.0
 """After so much silence TCP gives a connection up, by its keep-alive or its user timeout."""
 LOOPBACK = frozenset(["localhost", "127.0.0.1", "::1"])
+TIMER_RESOLUTION: Final = 1e-9
+"""Rounding can make a timer fire this many seconds early."""
 FIRST_PORT = 49152
 SPOILED = 0xDD
 """A buffer is only valid during `received`: afterwards it is overwritten with this byte."""
@@ -63,10 +68,30 @@ class SimNetwork:
         self._refusing: set[str] = set()
         self._dead: set[str] = set()
         self._mended: ReplyFuture[None] = ReplyFuture()
+        self._latency: dict[tuple[str, str], float] = {}
+        self._frozen_until: dict[str, float] = {}
+        self.bytes_sent: Counter[str] = Counter()
+        """The bytes that each host has sent, whether or not they arrived."""
 
     def at(self, host: str) -> SimHost:
         """The network as one host sees it."""
         return SimHost(self, host)
+
+    def set_latency(self, one: str, other: str, seconds: float, back: float | None = None) -> None:
+        """Add `seconds` to the delay from `one` to `other`, and `back` (by default the same) in the other direction.
+
+        This replaces the link's previous latency. Bytes in flight keep their arrival time.
+        """
+        self._latency[one, other] = seconds
+        self._latency[other, one] = seconds if back is None else back
+
+    def freeze(self, host: str, seconds: float) -> None:
+        """Stop a host's traffic for `seconds`, as SIGSTOP and SIGCONT do. Its connections stay open.
+
+        What it sent earlier still arrives. Unlike those of a stopped process, its timers keep running.
+        """
+        note(f"freeze {host} for {seconds:g} s")
+        self._frozen_until[host] = max(self._frozen_until.get(host, 0.0), now() + seconds)
 
     def cut(self, one: str, other: str) -> None:
         """Break every connection between two hosts. New ones work."""
@@ -109,6 +134,7 @@ class SimNetwork:
     def crash(self, host: str) -> None:
         """End a host's listeners and all its connections."""
         note(f"crash {host}")
+        self._frozen_until.pop(host, None)
         for key in [key for key in self._listeners if key[0] == host]:
             del self._listeners[key]
         for near, far in list(self._connections):
@@ -143,6 +169,14 @@ class SimNetwork:
     def delay(self) -> float:
         return self._rng.uniform(*self._delay)
 
+    def transit_time(self, sender: str, receiver: str) -> float:
+        """Draw the number of seconds until a piece that is sent now arrives."""
+        return self.frozen_for(sender) + self.delay() + self._latency.get((sender, receiver), 0.0)
+
+    def frozen_for(self, host: str) -> float:
+        """The number of seconds until the host thaws; 0 if it is not frozen."""
+        return max(0.0, self._frozen_until.get(host, 0.0) - now())
+
     def apart(self, one: str, other: str) -> bool:
         return frozenset((one, other)) in self._apart
 
@@ -158,14 +192,14 @@ class SimNetwork:
         if is_path(to):
             process = Peer(os.getpid(), os.geteuid(), os.getegid())
             to, port = self._paths.get(os.path.realpath(to), (to, port))
-        await anyio.sleep(self.delay())
+        await anyio.sleep(self.transit_time(host, to))
         while self.apart(host, to):
             await self._mended
         if host in self._dead:
             raise fail(errno.ENETDOWN, host)
         listener = self._listeners.get((to, port))
         if listener is None or to in self._refusing:
-            await anyio.sleep(self.delay())
+            await anyio.sleep(self.transit_time(to, host))
             raise fail(errno.ECONNREFUSED, f"{to}:{port}")
         near = SimConnection(self, host, f"{to}:{port}")
         far = SimConnection(self, to, f"{'unix:' if process else ''}{host}:{next(self._ports)}")
@@ -176,7 +210,7 @@ class SimNetwork:
         self._connections.append((near, far))
         note(f"connected {far.peer} to {near.peer}")
         try:
-            await anyio.sleep(self.delay())
+            await anyio.sleep(self.transit_time(to, host))
         except BaseException:  # the caller was cancelled, and never gets the connection: it is closed here
             near.close()
             raise
@@ -257,7 +291,8 @@ class SimConnection:
         self.host = host
         self.peer = peer
         self._network = network
-        self._arriving: deque[bytes | None] = deque()
+        self._arriving: deque[tuple[float, bytes | None]] = deque()
+        """The pieces in flight to this side, each with its earliest arrival time. None is the end of the stream."""
         self.bytes_to_come = 0
         self._timer_set = False
         self._swallowing = False
@@ -271,7 +306,9 @@ class SimConnection:
 
     def send(self, buffers: Sequence[Buffer]) -> None:
         if not self.over and not self._swallowing:
-            self.far.arriving(b"".join(buffers))
+            data = b"".join(buffers)
+            self._network.bytes_sent[self.host] += len(data)
+            self.far.arriving(data)
             self._much_unsent = self._much_unsent or self.unsent > MUCH_UNSENT
 
     def hold(self) -> None:
@@ -306,17 +343,15 @@ class SimConnection:
         """Bytes, or None for the end, are on their way here, behind all earlier ones."""
         if self.over:
             return
-        if data is None:
-            self._arriving.append(None)
-        else:
-            self._arriving.extend(self._network.pieces(data))
-            self.bytes_to_come += len(data)
+        for piece in [None] if data is None else self._network.pieces(data):
+            self._arriving.append((now() + self._network.transit_time(self.far.host, self.host), piece))
+        self.bytes_to_come += len(data or b"")
         self.resume()
 
     def resume(self) -> None:
         if self._arriving and self._reading and not self._timer_set and not self.over:
             self._timer_set = True
-            call_later(self._network.delay(), self._deliver)
+            call_later(max(self._arriving[0][0] - now(), self._network.frozen_for(self.host)), self._deliver)
 
     def swallow(self) -> None:
         self._swallowing = True
@@ -334,7 +369,10 @@ class SimConnection:
         self._timer_set = False
         if self.over or not self._arriving or not self._reading or self._network.apart(self.host, self.far.host):
             return
-        data = self._arriving.popleft()
+        if self._network.frozen_for(self.host) > TIMER_RESOLUTION:
+            self.resume()
+            return
+        _, data = self._arriving.popleft()
         if data is None:
             self._end(None, 0.0)
             return
