@@ -11,12 +11,12 @@ from volgraph.translators import Memory
 class KeepsOldBytes(Memory):
     """A file that was cut shows its old bytes when it grows again."""
 
-    def _resize(self, inode: Any, size: int, now: int) -> None:
+    def _resize(self, call: Call, inode: Any, size: int, now: int) -> None:
         if inode.is_file and size < inode.contents.size:
             inode.contents.size = size
             inode.touch(now)
         else:
-            super()._resize(inode, size, now)
+            super()._resize(call, inode, size, now)
 
 
 class ForgetsTheReplaced(Memory):

@@ -28,6 +28,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.keys import SUSPECT_KEY
 
+from .drift import MirrorClients
 from .lock_table import LockTable
 
 DOMAIN_PREFIX = "glusterfs.inodelk-dom-prefix:"
@@ -60,6 +61,7 @@ class Leaf(Translator):
     """A translator without children that answers every fop itself, locks included."""
 
     locks: LockTable = attrs.field(init=False, repr=False)
+    mirrors: MirrorClients = attrs.field(init=False, factory=MirrorClients, repr=False)
     notices: bool = attrs.field(init=False, default=True, repr=False)
     """Is the holder of a lock told that another client wants it?"""
     notice_delay: float = attrs.field(init=False, default=5.0, repr=False)
@@ -86,6 +88,7 @@ class Leaf(Translator):
         self.locks.on_contention, self.locks.notice_delay = self._contended if notices else None, delay
 
     def disconnect(self, client: str) -> None:
+        self.mirrors.disconnect(client)
         self.locks.disconnect(client)
 
     def _lk_through(

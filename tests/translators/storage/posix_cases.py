@@ -69,6 +69,7 @@ class World(Hand):
         """Descriptors that are open but should be closed."""
         brick = self.brick.brick
         known = {brick.fd, brick.root_fd, brick.owner.fd, *brick.directories._open.values()}
+        known.update(brick.stamps._segments.values())
         if isinstance(brick.metadata, SidecarMetadata):
             known.add(brick.metadata._log)
         return self.disk.open_now - known - {slot.fd for slot in self.brick._open_slots}

@@ -56,6 +56,7 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.at_once import MESSAGE_BYTES
+from volgraph.graph.drift import DRIFT_KEY
 from volgraph.graph.in_full import read_in_full
 from volgraph.graph.keys import APPEND_KEY, CONTENT_KEY
 from volgraph.graph.stamps import Stamp, stamped
@@ -445,10 +446,10 @@ class Shard(Translator):
 
     async def stat(self, call: Call, loc: Loc) -> Attributes:
         refuse_own(loc)
-        return await self._whole(call, await self.child.stat(call, loc))
+        return await self._whole(call, await self.child.stat(without_drift(call), loc))
 
     async def fstat(self, call: Call, fd: Fd) -> Attributes:
-        return await self._whole(call, await self.child.fstat(call, fd), fd)
+        return await self._whole(call, await self.child.fstat(without_drift(call), fd), fd)
 
     async def setattr(self, call: Call, loc: Loc, new: NewAttributes) -> Changed:
         refuse_own(loc)
@@ -943,7 +944,14 @@ def without_own_xattrs(reply: Xattrs) -> Xattrs:
 
 def asking(call: Call) -> Call:
     """The same call, which also asks for the sizes."""
-    return call.with_xdata({**(call.xdata or {}), **ASKED})
+    return call.with_xdata({**(without_drift(call).xdata or {}), **ASKED})
+
+
+def without_drift(call: Call) -> Call:
+    """Drop the question about out-of-band edits: the brick's answer would cover only the first block."""
+    if not call.xdata or DRIFT_KEY not in call.xdata:
+        return call
+    return call.with_xdata({key: value for key, value in call.xdata.items() if key != DRIFT_KEY})
 
 
 def without_own(xdata: Xdata | None, iatt: Iatt) -> Xdata | None:

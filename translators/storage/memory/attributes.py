@@ -83,7 +83,7 @@ def _set(node: MemoryNode, call: Call, inode: Inode, new: NewAttributes, opened:
     if new.size is not None:
         if call.uid:
             drop_set_id(node, call, inode)
-        node._resize(inode, new.size, now)
+        node._resize(call, inode, new.size, now)
     changes = {"st_ctime_ns": now}
     mode = inode.st.st_mode
     if new.uid is not None or new.gid is not None:
@@ -101,6 +101,9 @@ def _set(node: MemoryNode, call: Call, inode: Inode, new: NewAttributes, opened:
     if new.mtime_ns is not None:
         changes["st_mtime_ns"] = now if new.mtime_ns == NOW_NS else new.mtime_ns
     before = inode.st
+    if inode.is_file and new.mtime_ns is not None:
+        with node._stamps.setting_mtime(call, inode.gfid, inode):
+            inode.restat(st_mtime_ns=changes["st_mtime_ns"])
     inode.restat(**changes)
     if call.asked(LAST_EQUAL_KEY) is not None and permission.exempt(call):
         node.store.last_equal.attributes_changed(inode.gfid, before, inode.st, now)

@@ -10,6 +10,7 @@ from volgraph.graph import Gfid, Iatt, Stat, fail
 from volgraph.graph.lazy_attrs import define, field
 
 from .. import acl as acls
+from ..drift import Stamp
 from .sparse import PAGE, SparseBytes
 
 
@@ -43,6 +44,17 @@ class Inode:
     tied: set[Inode] = field(factory=set)
     """Directories that exchanged a name with this one since it was last pinned. They are pinned together, as a rename
     is atomic."""
+    stamp: Stamp | None = None
+    previous_stamp: Stamp | None = None
+    """Stamps are never synced, so a power loss may bring this one back."""
+
+    @property
+    def st_size(self) -> int:
+        return self.st.st_size
+
+    @property
+    def st_mtime_ns(self) -> int:
+        return self.st.st_mtime_ns
 
     @property
     def iatt(self) -> Iatt:

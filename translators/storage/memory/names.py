@@ -91,6 +91,7 @@ def _filled(node: MemoryNode, call: Call, inode: Inode, file: WholeFile, made: M
     new = {"st_uid": file.uid, "st_gid": file.gid, "st_atime_ns": file.atime_ns, "st_mtime_ns": file.mtime_ns}
     inode.restat(**{name: value for name, value in new.items() if value is not None})
     node.store.described(inode)
+    node._stamps.accept(call, inode.gfid, inode)
     made.iatt = inode.iatt
     return ReadyReply(made)
 
@@ -174,6 +175,8 @@ def _make(
     inode = Inode(gfid, st, xattrs=xattrs, target=target)
     _inherit_acl(inode, parent)
     node.store.add(parent, name, inode, now)
+    if inode.is_file:
+        node._stamps.accept(call, gfid, inode)
     if gfid in node.store.unlinked and is_made_by_heal(call):
         node._hand_over_fds(node.store.unlinked[gfid], inode)
     return _made(call, inode, parent, before)

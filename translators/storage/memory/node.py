@@ -31,6 +31,7 @@ from volgraph.graph import (
     fail,
     option,
 )
+from volgraph.graph.drift import DRIFT_KEY
 from volgraph.graph.keys import CONTENT_KEY, SUSPECT_KEY
 from volgraph.graph.lazy_attrs import define
 from volgraph.graph.options import size
@@ -43,6 +44,7 @@ from ..ranges import check_offset
 from .inode import Inode
 from .journal import Keep
 from .sparse import PAGE, SparseBytes, check_range
+from .stamp_table import StampTable
 from .store import Item, MemoryStore
 
 UP = State.UP
@@ -66,6 +68,11 @@ class MemoryNode(Leaf):
     """The contents. A new node on an old store is the brick after a restart."""
     _open: set[Fd] = attrs.field(init=False, factory=set, repr=False)
     _crashed: bool = attrs.field(init=False, default=False, repr=False)
+    _stamps: StampTable = attrs.field(init=False, repr=False)
+
+    def __attrs_post_init__(self) -> None:
+        super().__attrs_post_init__()
+        self._stamps = StampTable(self.mirrors, self._now)
 
     # --- life --------------------------------------------------------------------------------------------------------
 
@@ -208,7 +215,7 @@ class MemoryNode(Leaf):
             self._room_for(pages)
             self.store.pages += pages
 
-    def _resize(self, inode: Inode, size: int, now: int) -> None:
+    def _resize(self, call: Call, inode: Inode, size: int, now: int) -> None:
         """EISDIR EINVAL no file; EINVAL EFBIG no such size."""
         if not inode.is_file:
             raise inode.no_file()
@@ -217,7 +224,12 @@ class MemoryNode(Leaf):
         before = len(inode.contents.pages)
         self.store.change(inode, SparseBytes.resize, size)
         self.store.pages += len(inode.contents.pages) - before
-        inode.touch(now)
+        self._written(call, inode, now, empties=not size)
+
+    def _written(self, call: Call, inode: Inode, now: int, *, empties: bool = False) -> None:
+        """Update the size, times and stamp of a file whose contents have changed."""
+        with self._stamps.writing(call, inode.gfid, inode, empties=empties):
+            inode.touch(now)
 
     # --- answers -----------------------------------------------------------------------------------------------------
 
@@ -231,6 +243,7 @@ class MemoryNode(Leaf):
         suspect = self.store.suspect and inode is self.store.root
         if not asked:
             return {SUSPECT_KEY: 1} if suspect else None
+        self.mirrors.observe(call, asked)
         found: dict[str, Any] = {SUSPECT_KEY: 1} if suspect else {}
         for key, value in asked.items():
             if key.startswith(XATTR_NAMESPACES):
@@ -240,6 +253,9 @@ class MemoryNode(Leaf):
                     found |= shown(call, inode, matching(inode.xattrs, key))
             elif key == "list-xattr":
                 found |= shown(call, inode, inode.xattrs)
+            elif key == DRIFT_KEY:
+                if (drift := self._stamps.drift(inode.gfid, inode)) is not None:
+                    found[key] = drift
             elif key == COUNT_KEY:
                 if value == COUNT_VALUE:
                     found[key] = len(self.store.index[XATTROP])

@@ -207,6 +207,9 @@ class MemoryStore:
             raise ValueError(f"a store without a journal cannot keep {keep!r}")
         self.last_equal.lose()
         self._fall_back()
+        if keep in ("synced", "subset"):  # in the other cases the stamp reached the disk, possibly ahead of its file
+            for inode in self.inodes.values():
+                inode.stamp = inode.previous_stamp
         self.suspect = True
 
     def flip_bit(self, rng: random.Random, gfid: Gfid | None = None) -> tuple[Gfid, int] | None:

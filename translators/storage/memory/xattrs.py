@@ -81,6 +81,7 @@ def setxattr(
         return ReadyReply(Acknowledged())
     if LAST_EQUAL_KEY in values and inode.is_file and permission.exempt(call):
         self.store.last_equal.learn(inode.gfid, inode.st, values[LAST_EQUAL_KEY], self._now())
+        self._stamps.accept(call, inode.gfid, inode)
         return ReadyReply(Acknowledged())
     return _set(self, call, inode, values, flags)
 
@@ -158,6 +159,7 @@ def _join(
     """Change all keys or none: nothing is stored before every sum is known."""
     if call.uid:
         permission.check_xattrop(call, inode, values)
+    node.mirrors.observe(call, values)
     pre = inode.iatt
     for key in values:
         check_counter_name(key)

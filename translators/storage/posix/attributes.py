@@ -6,7 +6,7 @@ import errno
 import os
 import stat as mode_bits
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 from volgraph.graph import (
     NOW_NS,
@@ -31,7 +31,7 @@ from ..ranges import check_attributes
 from . import access_checks
 from .life import PosixLife
 from .objects import Objects
-from .places import Found
+from .places import Found, Where
 from .space import SpaceFops
 from .xdata import XdataAnswers
 
@@ -104,7 +104,8 @@ class AttributeFops:
             new = self._allowed(call, access_checks.found_object(self.node.brick, found), new, opened=False)
         if new.size is not None:
             self.space.truncate(call, Loc(found.gfid), new.size)
-        self._change(found.dir_fd, found.name, found.st, new)
+        with self._stamping(call, found.iatt, found.where, new):
+            self._change(found.dir_fd, found.name, found.st, new)
         stays_equal = call.asked(LAST_EQUAL_KEY) is not None and permission.exempt(call)
         if not call.attributes and not stays_equal:
             return ReadyReply(Changed())
@@ -125,8 +126,15 @@ class AttributeFops:
             new = self._allowed(call, access_checks.object_at(self.node.brick, slot.fd), new, opened=True)
         if new.size is not None:
             self.space.ftruncate(call, fd, new.size)
-        self._fchange(slot.fd, pre, new)
+        with self._stamping(call, pre, slot.fd, new):
+            self._fchange(slot.fd, pre, new)
         return ReadyReply(Changed(pre, self.objects.iatt_of(slot)) if call.attributes else Changed())
+
+    def _stamping(self, call: Call, iatt: Iatt, at: Where, new: NewAttributes) -> AbstractContextManager[None]:
+        """Setting the atime alone also writes the mtime, because one system call sets both."""
+        if not iatt.is_file or (new.mtime_ns is None and new.atime_ns is None):
+            return nullcontext()
+        return self.node.brick.stamps.setting_mtime(call, iatt.gfid, at)
 
     def _allowed(self, call: Call, object: access_checks.Subject, new: NewAttributes, opened: bool) -> NewAttributes:
         return access_checks.check_attributes(
@@ -137,7 +145,8 @@ class AttributeFops:
         check_attributes(new)
         if call.uid:
             new = self._allowed(call, access_checks.found_object(self.node.brick, found), new, opened=True)
-        self._change(found.dir_fd, found.name, found.st, new)
+        with self._stamping(call, found.iatt, found.where, new):
+            self._change(found.dir_fd, found.name, found.st, new)
         st = self.node.disk.stat(found.name, dir_fd=found.dir_fd, follow_symlinks=False)
         return ReadyReply(Changed(found.iatt, Iatt(found.gfid, st, found.hidden)))
 

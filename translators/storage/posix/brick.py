@@ -28,6 +28,7 @@ from .owner import Owner
 from .places import Found, itself, link_to, where
 from .reserve import Reserve
 from .spare_room import SpareRoom
+from .stamp_table import StampTable
 from .unsynced_handles import UnsyncedHandles
 
 UNLINKED = b"unlink"
@@ -68,6 +69,7 @@ class Brick:
     missed: RecordOnDisk = field(init=False)
     last_equal: LastEqualOnDisk = field(init=False)
     reserve: Reserve = field(init=False)
+    stamps: StampTable = field(init=False)
     handles: Handles = field(init=False)
     directories: Directories = field(init=False)
     moved: MovedDirectories = field(init=False)

@@ -141,9 +141,10 @@ class ContentFops:
         node.brick.reserve.written(call, size)
         answers = self._answers_before(call, call.xdata, slot, offset) if call.xdata else None
         pre = disk.fstat(descriptor) if call.attributes else None
-        count = disk.pwrite(descriptor, data, offset)
-        if count < size:
-            count += self._write_rest(descriptor, data, offset, count)
+        with node.brick.stamps.writing(call, slot.gfid, descriptor):
+            count = disk.pwrite(descriptor, data, offset)
+            if count < size:
+                count += self._write_rest(descriptor, data, offset, count)
         written = Written(count) if pre is None else lazy_replies.Written(count, slot, pre, disk.fstat(descriptor))
         if answers:
             written.xdata = answers

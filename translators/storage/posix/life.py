@@ -41,6 +41,7 @@ from .opening import open_brick
 from .owner import Owner, lock_new, unlock_new
 from .reserve import Reserve
 from .settings import PosixSettings
+from .stamp_table import StampTable
 from .sweeping import sweep
 from .unmounted import NO_COPY, brick_at, may_be_made
 from .worker import Worker
@@ -313,6 +314,7 @@ class PosixLife(PosixSettings):
         if not self._on_worker:  # on the thread, where the event loop cannot be reached, it is left to the next check
             brick.when_astray = self._watch.check_soon
         brick.reserve = Reserve(disk, self.seams.clock, brick.root_fd, wanted, brick.privileged, brick.spare_room)
+        brick.stamps = StampTable(brick.disk, brick.fd, self.mirrors, self.seams.clock.time_ns, brick.opens)
         self._opened = brick
 
     def notify(self, event: Event) -> None:
@@ -335,6 +337,7 @@ class PosixLife(PosixSettings):
         if not self._absent:
             super().disconnect(client)
             return
+        self.mirrors.disconnect(client)
         for whose in self._lockers.values():  # the clients that had locks when the brick went down
             whose -= {each for each in whose if each[0] == client}
 
@@ -659,6 +662,7 @@ class PosixLife(PosixSettings):
         if brick is None:
             return
         self._close_all(brick)
+        brick.stamps.close()
         if not clean:
             brick.owner.abandon()
         brick.close()
@@ -705,6 +709,7 @@ class PosixLife(PosixSettings):
         descriptor, slot.fd = slot.fd, -1
         try:
             if descriptor >= 0:
+                brick.stamps.seal(slot.gfid, descriptor)
                 self._real_disk.close(descriptor)
         except OSError:
             pass

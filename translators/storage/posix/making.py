@@ -53,6 +53,8 @@ class Making:
     gfid: Gfid = field(init=False)
     xattrs: Mapping[str, bytes] = field(init=False)
     descriptor: int = field(init=False, default=-1)
+    st: os.stat_result = field(init=False)
+    """The attributes of the new object, with its final size and mtime."""
     _keeps_group: bool = field(init=False, default=False)
 
     def run(self) -> Iatt:
@@ -196,7 +198,8 @@ class Making:
         brick.metadata.record(self.gfid, at, st, (self.loc.parent, self.loc.name), new=True)
         if self.xattrs:
             brick.marks.set_first(self.gfid, at, self.xattrs)
-        return st if self.file is None else self._fill(self.file)
+        self.st = st if self.file is None else self._fill(self.file)
+        return self.st
 
     def _set_owner_and_mode(self, dir_fd: int, name: bytes, st: os.stat_result) -> os.stat_result:
         """`st`: the attributes until now. Returns those from now on."""

@@ -139,6 +139,7 @@ class NameFops:
             self.node.brick.reserve.written(call, len(file.contents))
         iatt = making.run()
         self.node.disk.close(making.descriptor)
+        self.node.brick.stamps.accept(call, iatt.gfid, making.st)
         return self._made(making, iatt)
 
     @retry_with_owner_access
@@ -179,6 +180,7 @@ class NameFops:
         making = self._making(call, loc, parent_fd, mode_bits.S_IFREG, mode, umask, build)
         iatt = making.run()
         self.objects.keep(fd, OpenFile(making.descriptor, iatt.gfid, kept, making.hidden))
+        self.node.brick.stamps.accept(call, iatt.gfid, making.st)
         if not making.xattrs:
             self.node.brick.marks.made(iatt.gfid)
         return ReadyReply(self._made(making, iatt))

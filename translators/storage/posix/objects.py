@@ -84,8 +84,11 @@ class Objects:
             code = errno.EISDIR if found.is_dir else errno.ELOOP if found.is_symlink else errno.ENXIO
             raise fail(code, found.gfid.text)
         how = flags & ~os.O_SYNC | os.O_NOFOLLOW | os.O_NONBLOCK
-        descriptor = self.node.disk.open(found.name, how, dir_fd=found.dir_fd)
-        if call.uid and flags & os.O_TRUNC:
+        if not flags & os.O_TRUNC:
+            return OpenFile(self.node.disk.open(found.name, how, dir_fd=found.dir_fd), found.gfid, flags, found.hidden)
+        with self.node.brick.stamps.writing(call, found.gfid, found.where, empties=True):
+            descriptor = self.node.disk.open(found.name, how, dir_fd=found.dir_fd)
+        if call.uid:
             access_checks.drop_set_id(self.node.brick, call, descriptor)
         return OpenFile(descriptor, found.gfid, flags, found.hidden)
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from volgraph.graph.disk import Disk
 
-from . import health
+from . import health, stamp_table
 from .disk_index import FOLDER
 
 if TYPE_CHECKING:
@@ -70,7 +70,11 @@ def _give(disk: Disk, fd: int, owner: tuple[int, int], above: str = "") -> None:
             with suppress(FileNotFoundError):
                 if entry.stat(follow_symlinks=False).st_uid == 0:
                     disk.chown(entry.name, *owner, dir_fd=fd, follow_symlinks=False)
-                if entry.name == FOLDER.decode() or above == FOLDER.decode() or (not above and len(entry.name) == 2):
+                if (
+                    os.fsencode(entry.name) in (FOLDER, stamp_table.DIRECTORY)
+                    or above == FOLDER.decode()
+                    or (not above and len(entry.name) == 2)
+                ):
                     below = disk.open(entry.name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=fd)
                     try:
                         _give(disk, below, owner, above=entry.name)

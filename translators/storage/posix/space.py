@@ -5,9 +5,10 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from typing import TypeVar
 
-from volgraph.graph import NULL_GFID, Call, Changed, Copied, Fd, Iatt, Loc, ReadyReply, fail
+from volgraph.graph import NULL_GFID, Call, Changed, Copied, Fd, Iatt, Loc, ReadyReply, ReplyFuture, fail
 from volgraph.graph.disk import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE, Disk
 from volgraph.graph.lazy_attrs import define
 
@@ -17,6 +18,8 @@ from . import access_checks
 from .life import PosixLife
 from .objects import Objects
 from .open_files import O_SYNC, WRITING, OpenDirectory, OpenFile
+
+R = TypeVar("R")
 
 INLINE_MAX = 1 << 20
 """Bytes. A change of a longer range may take long, and runs on a thread."""
@@ -39,8 +42,9 @@ class SpaceFops:
 
     def ftruncate(self, call: Call, fd: Fd, size: int) -> ReadyReply[Changed]:
         check_offset(size)
-        with self._writable(call, fd) as slot:
-            return ReadyReply(_changed(slot.fd, self.node.disk, slot, call.attributes, self.node.disk.ftruncate, size))
+        node = self.node
+        with self._writable(call, fd) as slot, node.brick.stamps.writing(call, slot.gfid, slot.fd, empties=not size):
+            return ReadyReply(_changed(slot.fd, node.disk, slot, call.attributes, node.disk.ftruncate, size))
 
     def fallocate(self, call: Call, fd: Fd, flags: int, offset: int, length: int) -> Awaitable[Changed]:
         """EOPNOTSUPP flags other than `KEEP_SIZE`, or a file system that cannot reserve space."""
@@ -71,23 +75,23 @@ class SpaceFops:
         with self._readable(call, fd_in) as source, self._writable(call, fd_out) as target:
             ranges = (offset_in, offset_out, length)
             if length <= INLINE_MAX and not target.flags & O_SYNC:
-                return ReadyReply(_copied(target.fd, self.node.disk, source.fd, target, call.attributes, *ranges))
-            return self._copy_on_thread(source, target, call.attributes, ranges)
+                return self._inline(call, target, _copied, self.node.disk, source.fd, target, call.attributes, *ranges)
+            return self._copy_on_thread(call, source, target, ranges)
 
     def _copy_on_thread(
-        self, source: OpenFile, target: OpenFile, attributes: bool, ranges: tuple[int, int, int]
+        self, call: Call, source: OpenFile, target: OpenFile, ranges: tuple[int, int, int]
     ) -> Awaitable[Copied]:
         disk = self.node.disk
         own = disk.dup(source.fd)
 
         def copy(descriptor: int) -> Copied:
             try:
-                return _copied(descriptor, disk, own, target, attributes, *ranges)
+                return _copied(descriptor, disk, own, target, call.attributes, *ranges)
             finally:
                 disk.close(own)
 
         try:
-            return self.node.on_thread(target, copy)
+            return self._on_thread(call, target, copy)
         except OSError:
             disk.close(own)
             raise
@@ -104,8 +108,36 @@ class SpaceFops:
             if slot.flags & O_SYNC:
                 change, args = _to_disk, (self.node.disk, change, *args)
             elif length <= INLINE_MAX:
-                return ReadyReply(_changed(slot.fd, self.node.disk, slot, call.attributes, change, *args))
-            return self.node.on_thread(slot, _changed, self.node.disk, slot, call.attributes, change, *args)
+                return self._inline(call, slot, _changed, self.node.disk, slot, call.attributes, change, *args)
+            return self._on_thread(call, slot, _changed, self.node.disk, slot, call.attributes, change, *args)
+
+    def _inline(self, call: Call, slot: OpenFile, change: Callable[..., R], *args: object) -> ReadyReply[R]:
+        """Run `change(descriptor, ...)` and stamp the file."""
+        with self.node.brick.stamps.writing(call, slot.gfid, slot.fd):
+            return ReadyReply(change(slot.fd, *args))
+
+    def _on_thread(self, call: Call, slot: OpenFile, change: Callable[..., R], *args: object) -> Awaitable[R]:
+        """Run `change(descriptor, ...)` on a thread, and stamp the file before the caller gets the reply."""
+        node, disk = self.node, self.node.disk
+        if node.works_apart:
+            return self._inline(call, slot, change, *args)
+        descriptor = disk.dup(slot.fd)  # the slot may be closed before the change ends
+        stamp = node.brick.stamps.writing_in_background(call, slot.gfid, descriptor)
+
+        def finish() -> None:
+            stamp()
+            with suppress(OSError):
+                disk.close(descriptor)
+
+        answer: Awaitable[R] | None = None
+        try:
+            answer = node.on_thread(slot, change, *args)
+            return answer
+        finally:
+            if isinstance(answer, ReplyFuture):
+                answer.when_settled(finish)
+            else:
+                finish()
 
     @contextmanager
     def _writable(self, call: Call, fd: Fd) -> Iterator[OpenFile]:

@@ -71,6 +71,7 @@ def build(brick: Brick, place: Loc, file: StoredFile, xattrs: Mapping[str, bytes
             brick.index.add((XATTROP,), gfid)
             brick.metadata.record_with(gfid, fd, st, (place.parent, place.name), xattrs)
             _fill(disk, fd, st, file)
+            brick.stamps.put(gfid, disk.fstat(fd))
         finally:
             disk.close(fd)
     except OSError:

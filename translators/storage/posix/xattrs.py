@@ -98,6 +98,7 @@ class XattrFops:
         if LAST_EQUAL_KEY in values and found.is_file and permission.exempt(call):
             known, now = self.node.brick.last_equal, self.node.seams.clock.time_ns()
             known.learn(found.gfid, found.st, values[LAST_EQUAL_KEY], now)
+            self.node.brick.stamps.accept(call, found.gfid, found.st)
             return ReadyReply(Acknowledged())
         return ReadyReply(self._set(call, found.gfid, found.where, values, flags))
 
@@ -187,6 +188,7 @@ class XattrFops:
         brick = self.node.brick
         if call.uid:
             access_checks.check_xattrop(brick, call, at, values)
+        self.node.mirrors.observe(call, values)
         stored = brick.marks.counters(gfid, at)
         sent = tuple(values.items())
         if not ONLY_BYTES.issuperset(map(type, values.values())):  # other buffers cannot be the key of a cache

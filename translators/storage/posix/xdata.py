@@ -8,6 +8,7 @@ from functools import lru_cache
 from typing import Any
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Iatt, Xdata
+from volgraph.graph.drift import DRIFT_KEY
 from volgraph.graph.keys import CONTENT_KEY, SUSPECT_KEY
 from volgraph.graph.lazy_attrs import define
 
@@ -69,6 +70,7 @@ class XdataAnswers:
         asked, node = call.xdata, self.node
         if not asked:
             return {SUSPECT_KEY: 1} if node.suspect and iatt.gfid == ROOT_GFID else None
+        node.mirrors.observe(call, asked)
         question = _question(tuple(asked))
         if question.only and not call.uid and iatt.gfid != ROOT_GFID:  # each name of a listing may come here
             only = node.brick.metadata.get(iatt.gfid, at, question.only)
@@ -102,6 +104,9 @@ class XdataAnswers:
         if key == CONTENT_KEY:
             wanted = iatt.is_file and isinstance(value, int) and iatt.size <= min(value, CONTENT_MAX)
             return self._content(iatt, at) if wanted and access_checks.may_read(brick, call, at) else None
+        if key == DRIFT_KEY:
+            st = iatt.st
+            return brick.stamps.drift(iatt.gfid, st) if iatt.is_file and isinstance(st, os.stat_result) else None
         if key == COUNT_KEY:
             return len(brick.index.listed[XATTROP]) if value == COUNT_VALUE else None
         if key.startswith("glusterfs."):

@@ -1,0 +1,17 @@
+"""Drift: whether anything other than a mirror has changed a file on a brick.
+
+A caller puts `DRIFT_KEY`, with any value, into the xdata of `stat`, `fstat` or `lookup`. The reply has `UNCHANGED` or
+`CHANGED` under the same key. A reply without the key means unknown: the file has no stamp, or the brick keeps none.
+
+A translator that builds one file from several below it must remove the key from its replies.
+"""
+
+DRIFT_KEY = "volgraph.drift"
+
+UNCHANGED = b"no"
+"""The file has the size and mtime that the last change through a mirror left. This identifies the writer, not the
+version: a brick that was restored from a snapshot returns it too."""
+
+CHANGED = b"yes"
+"""The size or mtime differs from the stamp. This does not prove an out-of-band edit: an older release may have written
+the file, or a power loss may have dropped its latest stamp."""
