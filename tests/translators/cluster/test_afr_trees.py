@@ -1,15 +1,20 @@
 """Mirrors stacked on served mirrors."""
 
 import errno
+from contextlib import asynccontextmanager
+from itertools import pairwise
 
 import anyio
 import pytest
 
+import volgraph
+from tests.translators.cluster.bench import Switch
 from tests.translators.cluster.served_tree import empty_tree, put, record_fops, served_tree
-from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Loc
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Loc, XattropKind, fail
 from volgraph.graph.missed import STOOD_KEY, expecting
-from volgraph.testing import run
+from volgraph.testing import run, simulated
 from volgraph.translators import Afr, Memory, Unify
+from volgraph.translators.cluster.afr.changelog import Kind, packed, unpacked
 from volgraph.translators.cluster.afr.reads import indices
 
 
@@ -167,5 +172,87 @@ def test_a_heal_finds_missed_writes_through_the_index_of_a_served_mirror(monkeyp
                 assert len((await vol.heal()).healed) == 6
             async with tree.offline("n1"):
                 assert [await vol.read_bytes(path) for path in paths] == [b"old", *[b"new"] * 6]
+
+    run(main, seed=1)
+
+
+# --- dirty flags from a mirror above ----------------------------------------------------------------------------------
+
+FLAG = "trusted.afr.top.dirty"
+
+
+def test_each_level_adds_the_same_number_of_fops(monkeypatch):
+    seen = record_fops(monkeypatch)
+
+    async def fops_at_a_brick(depth):
+        async with served_tree(depth) as tree:
+            await put(tree.vol, "/f")
+            await anyio.sleep(60)
+            seen.clear()
+            await put(tree.vol, "/f", "r+")
+            await anyio.sleep(20)
+            return len(seen) / 2**depth
+
+    counts = [run(lambda depth=depth: fops_at_a_brick(depth), seed=1).value for depth in (1, 2, 3)]
+    assert [deeper - count for count, deeper in pairwise(counts)] == [4, 4]
+
+
+@asynccontextmanager
+async def inner_mirror(replicas):
+    """A mirror with one file, its bricks, and the location of the file."""
+    bricks = [Memory(f"m{number}") for number in range(replicas)]
+    inner = Afr("inner", [Switch(f"s{brick.name}", [brick]) for brick in bricks], self_heal_daemon=False)
+    async with volgraph.open(inner, seams=simulated(1)) as vol:
+        await put(vol, "/f")
+        yield inner, bricks, Loc((await inner.lookup(Call(), at(b"f"))).iatt.gfid)
+
+
+async def add_to_flag(node, loc, amount):
+    await node.xattrop(Call(), loc, XattropKind.ADD_ARRAY, {FLAG: packed(Kind.DATA, amount)})
+
+
+async def flag_of(node, loc):
+    return unpacked(((await node.lookup(Call(xdata={FLAG: 12}), loc)).xdata or {}).get(FLAG))[Kind.DATA]
+
+
+@pytest.mark.parametrize("amount", [1, -1])
+def test_a_replica_that_misses_a_change_of_a_flag_is_healed(amount):
+    async def main():
+        async with inner_mirror(2) as (inner, bricks, loc):
+            await add_to_flag(inner, loc, 1)
+            inner.children[0].refuse = lambda fop, _: fail(errno.EIO) if fop == "xattrop" else None
+            await add_to_flag(inner, loc, amount)
+            inner.children[0].refuse = lambda *_: None
+            assert await flag_of(inner, loc) == 1 + amount
+            assert [item.blamed for item in (await inner.heal()).healed] == [("sm0",)]
+            assert [await flag_of(brick, loc) for brick in bricks] == [1 + amount] * 2
+
+    run(main, seed=1)
+
+
+@pytest.mark.parametrize("holder", range(3))
+def test_a_surplus_flag_on_one_replica_is_shown_and_can_be_removed(holder):
+    """An inner server has died after it sent the flag to one replica."""
+
+    async def main():
+        async with inner_mirror(3) as (inner, bricks, loc):
+            await add_to_flag(bricks[holder], loc, 1)
+            assert (await inner.heal(full=True)).clean
+            assert await flag_of(inner, loc) == 1
+            await add_to_flag(inner, loc, -1)
+            assert [brick.marks() for brick in bricks] == [{}] * 3
+
+    run(main, seed=1)
+
+
+def test_a_flag_takes_a_transaction_on_bricks_of_glusterfs(monkeypatch):
+    """Their counters wrap below zero, so the replicas must stay equal."""
+    monkeypatch.setattr(Afr, "has_only_our_bricks", False)
+
+    async def main():
+        async with inner_mirror(2) as (inner, _, loc):
+            inner.children[0].seen.clear()
+            await add_to_flag(inner, loc, 1)
+            assert inner.children[0].seen == ["inodelk", "xattrop", "xattrop", "xattrop", "inodelk"]
 
     run(main, seed=1)

@@ -16,6 +16,7 @@ changes: how a change reaches all copies
     contents             bytes: the changes of one file share a transaction
     names                names: the changes of one directory share a transaction, where they may
     attributes           attributes: each change has its own transaction
+    counters             xattrop from a mirror above: its dirty flags need no transaction
     transaction          lock, pre-op, changes, post-op, unlock
     unlocked             on local bricks the lock of a file is put off until a healer wants it
     one_message          lock and pre-op leave together, and so do post-op and unlock

@@ -56,6 +56,7 @@ from .assembly import Assembly
 from .changelog import NOBODY
 from .changes.attributes import change_attributes, dated
 from .changes.contents import WHOLE, Span
+from .changes.counters import change_counters
 from .healing.power_loss import trusted_from_above
 from .locks.child_locks import EntryLock, InodeLock
 from .locks.open_files import NOT_FOR_CHILDREN, Missing, OpenFd
@@ -496,11 +497,11 @@ class Afr(Assembly):
 
     async def xattrop(self, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]) -> Xattrs:
         refuse_own(self, values, errno.EINVAL)
-        return await change_attributes(self, self.files, Translator.xattrop, call, loc, kind, values)
+        return await change_counters(self, self.files, call, loc, kind, values)
 
     async def fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> Xattrs:
         refuse_own(self, values, errno.EINVAL)
-        return await change_attributes(self, self.files, Translator.fxattrop, call, fd, kind, values)
+        return await change_counters(self, self.files, call, fd, kind, values)
 
     # --- locks -------------------------------------------------------------------------------------------------
 

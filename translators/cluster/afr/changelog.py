@@ -29,7 +29,7 @@ the number is taken off when the counters are read (`Record.read`). So what is l
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import IntEnum
 from operator import sub
 
@@ -37,7 +37,7 @@ import attrs
 
 from volgraph.graph import Iatt, Xdata
 from volgraph.graph.lazy_attrs import define, frozen
-from volgraph.translators.storage.heal_index import MILESTONE_SUFFIX
+from volgraph.translators.storage.heal_index import DIRTY, MILESTONE_SUFFIX, index_of
 from volgraph.translators.storage.heal_index import STANDS_IN as STANDS_IN
 
 COUNTERS = struct.Struct(">3I")
@@ -110,6 +110,20 @@ def unpacked(value: object) -> Counters:
         data, metadata, entry = COUNTERS.unpack(value)
         return data, metadata, entry
     return NONE
+
+
+def is_dirty_key(name: str) -> bool:
+    """Return whether an xattr is the dirty flag of any afr."""
+    return index_of(name) == DIRTY
+
+
+def highest(replicas: Iterable[Xdata | None]) -> dict[str, bytes]:
+    """Return the highest value of each afr counter in the xattrs of several replicas, without zeros."""
+    merged: dict[str, bytes] = {}
+    for name, value in (item for xattrs in replicas for item in (xattrs or {}).items()):
+        if index_of(name) is not None and any(counters := unpacked(value)):
+            merged[name] = COUNTERS.pack(*map(max, counters, unpacked(merged.get(name))))
+    return merged
 
 
 def incomplete_key(afr: str) -> str:

@@ -16,7 +16,7 @@ from volgraph.translators.cluster.checksums import range_checksums
 from volgraph.translators.cluster.kept_from_above import KEPT_FROM_ABOVE
 from volgraph.translators.storage.heal_index import index_of
 
-from ..changelog import Keys
+from ..changelog import Keys, is_dirty_key
 from ..children.identities import Identity
 from ..replica_set import ReplicaSet
 
@@ -159,10 +159,15 @@ def xattrs_to_share(keys: Keys, one: Xdata, two: Xdata) -> tuple[dict[str, bytes
     return shared(first), shared(second)
 
 
+def without_dirty_flags(xattrs: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Drop the dirty flags of mirrors above, which may differ between good replicas (see `changes.counters`)."""
+    return {name: value for name, value in xattrs.items() if not is_dirty_key(name)}
+
+
 def difference_of_xattrs(keys: Keys, one: str, first: Xdata, two: str, second: Xdata) -> str:
     """Which extended attributes differ on two copies of these names, for people; empty if none does."""
     ours, theirs = xattrs_to_share(keys, first, second)
-    differ = sorted(key for key in {**ours, **theirs} if ours.get(key) != theirs.get(key))
+    differ = sorted(key for key in without_dirty_flags({**ours, **theirs}) if ours.get(key) != theirs.get(key))
     return f"{', '.join(differ[:3])} differ on {one} and {two}" if differ else ""
 
 

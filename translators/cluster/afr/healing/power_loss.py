@@ -38,7 +38,7 @@ from ..reads.inspecting import ABSENT
 from ..reads.listing import list_directory
 from ..replica_set import ReplicaSet
 from ..verdict import Copy, conflict, direction
-from .comparing import compare_bytes, device, own_xattrs, targets
+from .comparing import compare_bytes, device, own_xattrs, targets, without_dirty_flags
 
 log = logging.getLogger("volgraph.afr")
 
@@ -183,8 +183,8 @@ def _differ(things: Sequence[object]) -> bool:
 
 def _attributes(afr: ReplicaSet, copy: LookedUp) -> object:
     """What has to be equal on all copies. The times are left out, because every brick has its own."""
-    iatt = copy.iatt
-    return iatt.kind, iatt.mode, device(iatt), iatt.uid, iatt.gid, own_xattrs(afr.copies.keys, copy.xdata or {})
+    iatt, xattrs = copy.iatt, without_dirty_flags(own_xattrs(afr.copies.keys, copy.xdata or {}))
+    return iatt.kind, iatt.mode, device(iatt), iatt.uid, iatt.gid, xattrs
 
 
 async def _bytes_differ(afr: ReplicaSet, iatts: Mapping[int, Iatt]) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import TypeVar
 
 import attrs
@@ -13,7 +13,7 @@ from volgraph.graph.errors import DAMAGED, CopiesDiffer
 from volgraph.graph.lazy_attrs import frozen
 from volgraph.graph.ways import Way
 
-from ..changelog import COUNTERS, NONE, Counters, Kind, unpacked
+from ..changelog import Kind, highest, is_dirty_key
 from ..copies import Inspection
 from ..own_keys import without_own
 from ..replica_set import ReplicaSet
@@ -80,7 +80,7 @@ async def lookup(
     outcomes = await look(afr, call, loc, asked, way)
     answer = usual_answer(afr, loc, generation, moment, outcomes, voters)
     if answer is not None:
-        return answer
+        return _with_highest_flags(afr, answer, outcomes.values()) if asked else answer
     if (absence := usual_absence(outcomes, voters)) is not None:
         raise absence
     if loc.named and not settled and not way and await has_left_with_its_folder(afr, call, loc, outcomes):
@@ -264,21 +264,18 @@ def _best_answer(
     good = inspection.readable or readable(inspection.copies, [Kind.METADATA]) & found
     reply = _answer(afr, outcomes, good & found or good or (found - inspection.stand_ins) or found, gfid)
     if not good:  # no copy has good attributes either: then the highest count of any copy is the safe one
-        told = _highest_counters([outcomes[child].reply.xdata or {} for child in inspection.copies])
-        reply.xdata = without_own(afr.copies.keys, {**(reply.xdata or {}), **told})
+        merged = highest(outcomes[child].reply.xdata for child in inspection.copies)
+        reply.xdata = without_own(afr.copies.keys, {**(reply.xdata or {}), **merged})
+    return _with_highest_flags(afr, reply, (outcomes[child] for child in good))
+
+
+def _with_highest_flags(afr: ReplicaSet, reply: LookedUp, outcomes: Iterable[Outcome[LookedUp]]) -> LookedUp:
+    """Give the reply the highest dirty flags of mirrors above that these replicas have (see `changes.counters`)."""
+    merged = highest(outcome.reply.xdata for outcome in outcomes)
+    flags = {name: value for name, value in merged.items() if is_dirty_key(name) and not afr.copies.keys.owned(name)}
+    if flags:
+        reply.xdata = {**(reply.xdata or {}), **flags}
     return reply
-
-
-def _highest_counters(told: Collection[Xdata]) -> Xdata:
-    """For each changelog in these replies, the highest count of each kind."""
-    found: dict[str, Counters] = {}
-    for xdata in told:
-        for name, value in xdata.items():
-            counters = unpacked(value)
-            if name.startswith("trusted.afr.") and any(counters):
-                data, metadata, entry = map(max, counters, found.get(name, NONE))
-                found[name] = data, metadata, entry
-    return {name: COUNTERS.pack(*counters) for name, counters in found.items()}
 
 
 def _absent(afr: ReplicaSet, votes: dict[int, Outcome[LookedUp]]) -> OSError:
