@@ -45,6 +45,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.answers import answers_of, replies_at_once
+from volgraph.graph.drift import DRIFT_KEY
 from volgraph.graph.errors import CopiesDiffer
 from volgraph.graph.free_paths import FREE_PATH_KEY
 from volgraph.graph.keys import SUSPECT_KEY
@@ -72,6 +73,7 @@ from .reads.listed_copies import compare_listed
 from .reads.listing import GLUSTERFS_OWN
 from .reads.lookup import lookup, object_at
 from .reads.reading import read
+from .verdict import with_agreed_drift
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -244,10 +246,16 @@ class Afr(Assembly):
         return await read(self, call, there, lambda child: getattr(child, fop.__name__)(call, there, *args))
 
     async def stat(self, call: Call, loc: Loc) -> Attributes:
-        return await self._read(Translator.stat, call, loc)
+        reply = await self._read(Translator.stat, call, loc)
+        if reply.xdata and DRIFT_KEY in reply.xdata:
+            reply.xdata = with_agreed_drift(reply.xdata, await self.laggards.fan_out(Translator.stat, call, loc))
+        return reply
 
     async def fstat(self, call: Call, fd: Fd) -> Attributes:
-        return await self._read(Translator.fstat, call, fd)
+        reply = await self._read(Translator.fstat, call, fd)
+        if reply.xdata and DRIFT_KEY in reply.xdata:
+            reply.xdata = with_agreed_drift(reply.xdata, await self.laggards.fan_out(Translator.fstat, call, fd))
+        return reply
 
     async def access(self, call: Call, loc: Loc, mask: int) -> Acknowledged:
         return await self._read(Translator.access, call, loc, mask)

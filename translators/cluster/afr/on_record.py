@@ -26,6 +26,7 @@ from volgraph.graph import (
     fan_out,
     wind,
 )
+from volgraph.graph.drift import DRIFT_KEY, UNCHANGED
 from volgraph.graph.missed import (
     EVERY_COPY,
     LACKED,
@@ -48,7 +49,7 @@ from .changelog import COUNTERS, Kind, Record
 from .reads.inspecting import ABSENT
 from .reads.listing import entries_of
 from .replica_set import ReplicaSet
-from .verdict import Copy, combined_error
+from .verdict import Copy, combined_error, later_than_accusers, stamp_rules_out_edit
 
 LONG = 1000
 """The greatest number of names that one xattrop may delete from the record. More would keep other callers of the brick
@@ -110,24 +111,52 @@ async def missed_at(afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes) -> Map
     return _joined(await _told(afr, call, gfid, read)).get(name, {})
 
 
-async def is_as_left(afr: ReplicaSet, child: int, copy: Copy, stood: Stood | None) -> bool:
-    """Does a copy of a file still hold what the volume has left there? `stood`: what is on record of its contents. A
-    heal may have made the copy after that was recorded."""
+async def is_stamped(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stood, may_be_newer: bool = False) -> bool:
+    """Ask a replica whether the volume itself last wrote its file, and apply `stamp_rules_out_edit`."""
+    facts = iatt, stood, child in afr.copies.unfilled, may_be_newer
+    if not stamp_rules_out_edit(UNCHANGED, *facts):
+        return False  # no reply would count
+    try:
+        reply = await afr.children[child].stat(afr.copies.own_call().with_xdata({DRIFT_KEY: 1}), Loc(iatt.gfid))
+    except OSError as error:
+        if error.errno not in ABSENT:
+            raise
+        return False
+    return stamp_rules_out_edit((reply.xdata or {}).get(DRIFT_KEY), *facts)
+
+
+async def _is_unedited(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stood, may_be_newer: bool = False) -> bool:
+    """Return whether a replica holds the journaled object without an out-of-band edit.
+
+    The comparison of size and mtime needs no round trip, and also covers unstamped files, older servers and GlusterFS.
+    Callers that need to know which version a replica holds must use that comparison alone.
+    """
+    return await afr.clocks.is_still(child, iatt, stood) or await is_stamped(afr, child, iatt, stood, may_be_newer)
+
+
+async def is_as_left(afr: ReplicaSet, child: int, copies: Mapping[int, Copy], stood: Stood | None) -> bool:
+    """Return whether a replica's file still holds what the volume left there, so that a heal may overwrite it.
+
+    `stood` is the journal entry for its contents. A heal may have created the file after that entry was written.
+    """
+    copy = copies[child]
     if stood is None or stood == UNKNOWN:
         return not copy.record.was_made_whole or copy.record.is_as_made(copy.iatt)
-    return copy.record.is_as_made(copy.iatt) or await afr.clocks.is_still(child, copy.iatt, stood)
+    # With a dirty flag, a later mtime is that of a write which the replica executed late.
+    may_be_newer = child in later_than_accusers(copies) and not copy.record.dirty[Kind.DATA]
+    return copy.record.is_as_made(copy.iatt) or await _is_unedited(afr, child, copy.iatt, stood, may_be_newer)
 
 
 async def is_what_it_missed(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stood) -> bool:
     """Does a copy still hold what is on record of a name? The volume may have changed the contents of a file there
     since. Then the record of the file itself tells what they were when it was removed; or the copy says that a heal has
     made it."""
-    if await afr.clocks.is_still(child, iatt, stood):
+    if await _is_unedited(afr, child, iatt, stood):
         return True
     if stood == LACKED:
         return False
     at_last = (await missed_by_copies(afr, afr.copies.own_call(), iatt.gfid)).get(b"", {}).get(child)
-    if at_last is not None and await afr.clocks.is_still(child, iatt, at_last):
+    if at_last is not None and await _is_unedited(afr, child, iatt, at_last):
         return True
     is_on_record = at_last is not None or any(iatt.gfid == each.gfid for each in stood.each)
     return iatt.is_file and is_on_record and await _is_as_made(afr, child, iatt.gfid)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from volgraph.graph import Gfid, Iatt, Made, Outcome, Renamed, Written, fail, is_outcome_unknown, outcome_unknown
+from volgraph.graph import Gfid, Iatt, Made, Outcome, Renamed, Written, Xdata, fail, is_outcome_unknown, outcome_unknown
+from volgraph.graph.drift import DRIFT_KEY, UNCHANGED
 from volgraph.graph.lazy_attrs import define, frozen
-from volgraph.graph.missed import CLOCKS_DIFFER_NS
+from volgraph.graph.missed import CLOCKS_DIFFER_NS, Stood
 
 from .changelog import NOBODY, Kind, Record
 
@@ -272,6 +273,29 @@ def later_than_accusers(copies: Mapping[int, Copy]) -> frozenset[int]:
             if times and copy.iatt.mtime_ns > max(times) + CLOCKS_DIFFER_NS:
                 later |= {child}
     return later
+
+
+def stamp_rules_out_edit(drift: object, file: Iatt, journaled: Stood, resyncing: bool, may_be_newer: bool) -> bool:
+    """Return whether a replica's stamp proves that the journal entry may be applied to its file.
+
+    Only the answer `UNCHANGED` is proof, and only of the writer, not of the version. So it does not count if:
+
+    - the entry does not describe a state of this very file;
+    - the replica is `resyncing`: it has lost its pending counters, and may hold a write that no other replica has;
+    - the replica `may_be_newer` than those that blame it: they may have been rolled back, along with their journals.
+    """
+    is_journaled = file.is_file and any(each.gfid == file.gfid and each.size >= 0 for each in journaled.each)
+    return drift == UNCHANGED and is_journaled and not resyncing and not may_be_newer
+
+
+def with_agreed_drift(xdata: Xdata | None, outcomes: Iterable[Outcome[Any]]) -> Xdata | None:
+    """Remove the drift from one replica's xdata unless every online replica that has the file returned the same."""
+    if not xdata or DRIFT_KEY not in xdata:
+        return xdata
+    holders = [each.value for each in outcomes if each.errno not in (errno.ENOENT, errno.ESTALE, errno.ENOTCONN)]
+    if all(reply is not None and (reply.xdata or {}).get(DRIFT_KEY) == xdata[DRIFT_KEY] for reply in holders):
+        return xdata
+    return {name: value for name, value in xdata.items() if name != DRIFT_KEY}
 
 
 def stand_ins(copies: Mapping[int, Copy]) -> frozenset[int]:

@@ -33,7 +33,7 @@ from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import Stood
 
 from ..changelog import Kind
-from ..on_record import is_as_left
+from ..on_record import is_as_left, is_stamped
 from ..verdict import Copy, Direction, best_file
 from .comparing import BLOCK_BYTES, compare_bytes, device, in_groups, targets, xattrs_to_share
 from .cut_files import CANNOT_BE_KEPT, has_more_blocks
@@ -198,7 +198,7 @@ async def _changed_by_hand(healing: Healing, source: int, sinks: Collection[int]
     edited, equal = list[int](), set[int]()
     for child in sorted(sinks):
         files = {each: healing.copies[each].iatt for each in (source, child)}
-        if not await is_as_left(healing.afr, child, healing.copies[child], stood.get(child)):
+        if not await is_as_left(healing.afr, child, healing.copies, stood.get(child)):
             compared = await compare_bytes(healing.afr, healing.call, files)
             if compared.alike:
                 equal.add(child)
@@ -213,7 +213,7 @@ async def _changed_since_doubt(healing: Healing, source: int, others: Collection
     """The other copies that hold something else than the source, if a person has written to any copy since the change
     of unknown outcome. An edit of the source hides when that change was, so each of the others may be an edit, too."""
     files = {child: healing.copies[child].iatt for child in (source, *sorted(others))}
-    if not others or not any([await was_written_later(healing, Kind.DATA, *each) for each in files.items()]):
+    if not others or not any([await _is_later_edit(healing, child) for child in files]):
         return []
     edited = list[int]()
     for child in sorted(others):
@@ -224,6 +224,14 @@ async def _changed_since_doubt(healing: Healing, source: int, others: Collection
         else:
             edited.append(child)
     return edited
+
+
+async def _is_later_edit(healing: Healing, child: int) -> bool:
+    """Return whether a replica was written long after the change of unknown outcome, and not by that change itself."""
+    copy = healing.copies[child]
+    if not await was_written_later(healing, Kind.DATA, child, copy.iatt):
+        return False
+    return not await is_stamped(healing.afr, child, copy.iatt, Stood.of(copy.iatt), not copy.record.dirty[Kind.DATA])
 
 
 async def keep_edits(healing: Healing, found: Callable[[Gfid], None]) -> None:

@@ -14,7 +14,7 @@ import errno
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from volgraph.graph import Gfid, Iatt, NewAttributes, Translator, fail
-from volgraph.graph.last_equal import LAST_EQUAL_KEY
+from volgraph.graph.last_equal import LAST_EQUAL_KEY, CopyState
 from volgraph.graph.missed import CLOCKS_DIFFER_NS, NOTHING, Missed, Stood, copy_tag, ours
 
 from ..changelog import Kind
@@ -122,10 +122,20 @@ async def _pieces_seem_alike(healing: Healing) -> bool:
             if len(set(sums.values())) > 1:
                 return False
         whole.update(sums[min(sums)])
-    read_to_the_end = all(state.look.size == size for state in states.values())  # none has grown meanwhile
-    if read_to_the_end and len(_groups_of_equals(healing)) < 2:
+    if len(_groups_of_equals(healing)) < 2 and await _was_read_to_the_end(healing, states, size):
         await remember(healing, states, whole.digest())
     return True
+
+
+async def _was_read_to_the_end(healing: Healing, states: Mapping[int, CopyState], size: int) -> bool:
+    """Return whether no replica had grown beyond `size` when its brick reported these `states`.
+
+    Below a translator such as a cipher, a brick stores another size than the replica shows. Then the present size
+    decides, since a brick refuses to remember a file that has changed after its report.
+    """
+    others = [child for child, state in states.items() if state.look.size != size]
+    now = await healing.on_each(others, Translator.stat, healing.call, healing.loc)
+    return all(each.value is not None and each.value.iatt.size == size for each in now.values())
 
 
 async def _blame(healing: Healing, good: Collection[int], others: Collection[int], stood: Stood) -> None:

@@ -270,7 +270,7 @@ class Batch:
         for child in self._with_old_bytes(file):
             known = (copy_tag(self.afr.copies.keys.pending[child]), EVERY_COPY)
             stood = sorted((entry.stood for entry in entries if entry.copy in known), key=lambda each: not each.is_ours)
-            if not await is_as_left(self.afr, child, file.healing.copies[child], stood[0] if stood else None):
+            if not await is_as_left(self.afr, child, file.healing.copies, stood[0] if stood else None):
                 return False
         return await name_it_lacks(file.healing, min(file.need.sources), file.need.to_write) is None
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Mapping
 from typing import TypeVar
 
 import attrs
@@ -17,7 +17,7 @@ from ..changelog import Kind, highest, is_dirty_key
 from ..copies import Inspection
 from ..own_keys import without_own
 from ..replica_set import ReplicaSet
-from ..verdict import combined_error, conflict, later_than_accusers, readable
+from ..verdict import combined_error, conflict, later_than_accusers, readable, with_agreed_drift
 from .abandoned import is_abandoned, may_differ_on_absent_server
 from .damaged_copies import refuse_older
 from .inspecting import copies_of, inspect, inspection_of, look, refuse_without_bytes, require_quorum
@@ -80,7 +80,7 @@ async def lookup(
     outcomes = await look(afr, call, loc, asked, way)
     answer = usual_answer(afr, loc, generation, moment, outcomes, voters)
     if answer is not None:
-        return _with_highest_flags(afr, answer, outcomes.values()) if asked else answer
+        return _merged(afr, answer, outcomes, voters) if asked else answer
     if (absence := usual_absence(outcomes, voters)) is not None:
         raise absence
     if loc.named and not settled and not way and await has_left_with_its_folder(afr, call, loc, outcomes):
@@ -266,15 +266,21 @@ def _best_answer(
     if not good:  # no copy has good attributes either: then the highest count of any copy is the safe one
         merged = highest(outcomes[child].reply.xdata for child in inspection.copies)
         reply.xdata = without_own(afr.copies.keys, {**(reply.xdata or {}), **merged})
-    return _with_highest_flags(afr, reply, (outcomes[child] for child in good))
+    return _merged(afr, reply, outcomes, good)
 
 
-def _with_highest_flags(afr: ReplicaSet, reply: LookedUp, outcomes: Iterable[Outcome[LookedUp]]) -> LookedUp:
-    """Give the reply the highest dirty flags of mirrors above that these replicas have (see `changes.counters`)."""
-    merged = highest(outcome.reply.xdata for outcome in outcomes)
+def _merged(
+    afr: ReplicaSet, reply: LookedUp, outcomes: Mapping[int, Outcome[LookedUp]], good: Collection[int]
+) -> LookedUp:
+    """Complete one replica's reply with what a mirror above must know of all of them.
+
+    That is the highest dirty flag of the `good` replicas (see `changes.counters`), and drift only if all agree on it.
+    """
+    merged = highest(outcomes[child].reply.xdata for child in good)
     flags = {name: value for name, value in merged.items() if is_dirty_key(name) and not afr.copies.keys.owned(name)}
     if flags:
         reply.xdata = {**(reply.xdata or {}), **flags}
+    reply.xdata = with_agreed_drift(reply.xdata, outcomes.values())
     return reply
 
 

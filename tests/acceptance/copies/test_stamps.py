@@ -1,0 +1,65 @@
+"""Cases in which a brick's stamp must not let the journal win."""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import volgraph
+from volgraph.translators import Afr, Posix
+
+SNAPSHOT_HEAL_WRITE_DIE = """
+import os, subprocess, time, volgraph
+from volgraph.translators import Afr, Posix
+
+bricks = [Posix(name, directory=os.path.abspath(name)) for name in "ab"]
+with volgraph.open_sync(Afr("m", bricks, self_heal_daemon=False)) as vol:
+    vol.write_bytes("/x", b"x")
+    vol.fsync("/")
+    time.sleep(3)
+    subprocess.run(["cp", "-a", "b", "snapshot"], check=True)
+    vol.heal()
+    with vol.open("/f", "r+b") as file:
+        file.write(b"version 3")
+    vol.fsync("/f")
+    os._exit(0)
+"""
+
+
+def mirror(folder: Path) -> volgraph.VolumeSync:
+    return volgraph.open_sync(Afr("m", [Posix(name, directory=str(folder / name)) for name in "ab"]))
+
+
+def write_and_take_a_offline(folder: Path) -> None:
+    for name in "ab":
+        (folder / name).mkdir()
+    with mirror(folder) as vol:
+        vol.write_bytes("/f", b"v1")
+    (folder / "a").rename(folder / "offline")
+
+
+def contents_after_heal(folder: Path) -> list[bytes]:
+    with mirror(folder) as vol:
+        vol.heal()
+        return [vol.read_bytes(f"/{name}") for name in vol.listdir("/")]
+
+
+def test_a_write_to_a_brick_without_its_mirror_is_an_edit(tmp_path: Path) -> None:
+    write_and_take_a_offline(tmp_path)
+    with mirror(tmp_path) as vol:
+        vol.unlink("/f")
+    with volgraph.open_sync(Posix("a", directory=str(tmp_path / "offline"))) as vol, vol.open("/f", "ab") as file:
+        file.write(b"+edit")
+    (tmp_path / "offline").rename(tmp_path / "a")
+    assert contents_after_heal(tmp_path) == [b"v1+edit"]
+
+
+def test_the_journal_of_a_rolled_back_brick_does_not_destroy_a_later_write(tmp_path: Path) -> None:
+    write_and_take_a_offline(tmp_path)
+    with mirror(tmp_path) as vol, vol.open("/f", "ab") as file:
+        file.write(b"+v2")
+    (tmp_path / "offline").rename(tmp_path / "a")
+    subprocess.run([sys.executable, "-c", SNAPSHOT_HEAL_WRITE_DIE], cwd=tmp_path, check=True)
+    shutil.rmtree(tmp_path / "b")
+    subprocess.run(["cp", "-a", "snapshot", "b"], cwd=tmp_path, check=True)
+    assert b"version 3" in contents_after_heal(tmp_path)
