@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import sqlite3
@@ -15,6 +16,9 @@ from .model import ROOT, Born, Image, Log, Snapshot
 
 WAL = "-wal"
 SIDECAR = "volgraph.sidecar"
+STAMPS = b"volgraph.stamps/"
+"""A recorded brick gets no stamp table. The table is indexed by inode number, so it would make the log differ from run
+to run and mean nothing on a rebuilt disk."""
 
 
 class RecordingDisk(Disk):
@@ -36,6 +40,8 @@ class RecordingDisk(Disk):
     # --- names -------------------------------------------------------------------------------------------------------
 
     def open(self, path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
+        if os.fsencode(path).startswith(STAMPS):
+            raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP), path)
         if not flags & (os.O_CREAT | os.O_TRUNC):
             fd = os.open(path, flags, mode, dir_fd=dir_fd)
             if os.fsencode(path).endswith(WAL.encode()):
