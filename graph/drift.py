@@ -15,3 +15,7 @@ version: a brick that was restored from a snapshot returns it too."""
 CHANGED = b"yes"
 """The size or mtime differs from the stamp. This does not prove an out-of-band edit: an older release may have written
 the file, or a power loss may have dropped its latest stamp."""
+
+OUT_OF_BAND = "out-of-band"
+"""A `Call.client` that starts with this bypasses the mirrors of the graph, so its changes count as edits. Tests use it
+to edit a brick below a running mirror, and a server for a client that attaches to a node below one."""

@@ -24,6 +24,7 @@ from volgraph.graph import (
     State,
     fail,
 )
+from volgraph.graph.drift import OUT_OF_BAND
 from volgraph.testing.playing.simulate import simulate
 from volgraph.testing.playing.tree import afr, brick
 from volgraph.testing.playing.workload import Do, Fault, Go, Step
@@ -95,7 +96,7 @@ async def test_p28_copies_with_different_gfids_and_no_blame_cannot_be_looked_up(
         place = await bench.loc("f")
         await bench.bricks[1].unlink(Call(), place)
         made = await bench.bricks[1].mknod(bench.requesting(), place, stat.S_IFREG | 0o644, 0, 0)
-        await bench.bricks[1].writev(Call(), Fd(made.iatt.gfid), b"y", 0)
+        await bench.bricks[1].writev(Call(client=OUT_OF_BAND), Fd(made.iatt.gfid), b"y", 0)
 
         assert await code_of(bench.find("f")) == errno.EIO
         assert await code_of(bench.read("f")) == errno.EIO

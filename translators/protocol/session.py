@@ -12,6 +12,7 @@ import anyio.lowlevel
 
 from volgraph.graph import (
     Buffer,
+    Capability,
     Contention,
     Flock,
     Gfid,
@@ -22,6 +23,7 @@ from volgraph.graph import (
     children_first,
     fail,
 )
+from volgraph.graph.drift import OUT_OF_BAND
 from volgraph.graph.network import Connection
 from volgraph.graph.seams import Seams, monotonic_here
 from volgraph.graph.tasks import Tasks
@@ -248,6 +250,8 @@ class Session:
         if handshake.is_client_of_first_release(options):
             old = "is a program of volgraph's first release, and may read a copy that is old or not complete: update it"
             log.warning("%s: %s %s", self._server.name, self.connection.peer, old)
+        if _is_below_a_mirror(volume):
+            self.client = f"{OUT_OF_BAND}/{self.client}"
         self.serving = Serving(
             volume,
             self.client,
@@ -382,6 +386,10 @@ class Session:
         self._server.session_ended(self)
         if self.serving is not None:
             self.serving.end()
+
+
+def _is_below_a_mirror(volume: Translator) -> bool:
+    return any(Capability.XATTROP in node.needs or _is_below_a_mirror(node) for node in volume.parents)
 
 
 def _state_of(volume: Translator) -> State:

@@ -11,12 +11,12 @@ already differs from its stamp is not stamped again, because that would hide the
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Container, Iterable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from volgraph.graph import Call, Gfid
-from volgraph.graph.drift import CHANGED, UNCHANGED
+from volgraph.graph.drift import CHANGED, OUT_OF_BAND, UNCHANGED
 
 from .heal_index import AFR_PREFIX
 
@@ -24,9 +24,6 @@ WINDOW_NS = 100_000_000
 """How long the stamp of an open file also covers further writes, so that streaming writes cost no extra system call."""
 
 DISCONNECTED_MAX = 1024  # oldest are dropped first
-
-OUT_OF_BAND = "out-of-band"
-"""A `Call.client` that never counts as a mirror. Tests use it to edit a brick behind a running mirror."""
 
 
 class FileState(Protocol):
@@ -58,7 +55,8 @@ class MirrorClients:
 
     A mirror identifies itself by using a `trusted.afr.*` key in a lookup or an xattrop, which every release does on
     each new connection before it writes. A mirror in the brick's own graph makes its lookups as the client `""` and
-    forwards writes under the names of its callers, so once `""` is a mirror, every client is one.
+    forwards writes under the names of its callers, so once `""` is a mirror, every client is one unless it is
+    marked `OUT_OF_BAND`.
     """
 
     def __init__(self) -> None:
@@ -69,8 +67,9 @@ class MirrorClients:
     def observe(self, call: Call, keys: Iterable[str]) -> None:
         """Register the caller if one of the attribute names that it uses belongs to afr."""
         client = call.client
-        is_known = client in self._connected or client in self._disconnected or client == OUT_OF_BAND
-        if not is_known and any(key.startswith(AFR_PREFIX) for key in keys):
+        if client in self._connected or client in self._disconnected or client.startswith(OUT_OF_BAND):
+            return
+        if any(key.startswith(AFR_PREFIX) for key in keys):
             self._connected.add(client)
 
     def disconnect(self, client: str) -> None:
@@ -81,15 +80,12 @@ class MirrorClients:
                 del self._disconnected[next(iter(self._disconnected))]
 
     def __contains__(self, client: str) -> bool:
-        if "" in self._connected:
-            return client != OUT_OF_BAND
-        return client in self._connected or client in self._disconnected
+        if client in self._connected or client in self._disconnected:
+            return True
+        return "" in self._connected and not client.startswith(OUT_OF_BAND)
 
     def __len__(self) -> int:
         return len(self._connected) + len(self._disconnected)
-
-
-_NO_STAMP = nullcontext()
 
 
 class Stamps(ABC, Generic[F, S]):
@@ -122,34 +118,49 @@ class Stamps(ABC, Generic[F, S]):
             return None
         return None if stamp is None else UNCHANGED if stamp.covers(state) else CHANGED
 
-    def writing(self, call: Call, gfid: Gfid, file: F, *, empties: bool = False) -> AbstractContextManager[None]:
-        """Bracket a change of a file's contents.
+    def begin_write(self, call: Call, gfid: Gfid, file: F) -> bool:
+        """Prepare for a change of a file's contents. Return whether `end_write` must follow it.
 
-        A truncation to zero (`empties`) and a healer's write supersede an earlier edit, so they are stamped even if the
-        file has drifted. The healer has saved the edit by then.
+        That holds after an error too, because a failed write may set the mtime. A healer's write is stamped even if the
+        file has drifted: the healer has saved the edit, and is replacing it.
         """
-        if call.client not in self._mirrors:
-            return self._editing(gfid, file)
-        if empties or call.pid < 0:
-            return _Change(self._written, gfid, file, even_on_error=False)
-        return _Change(self._written, gfid, file) if self._is_unedited(gfid, file) else _NO_STAMP
+        return self._is_from_mirror(call, gfid, file) and (call.pid < 0 or self._is_unedited(gfid, file))
 
-    def setting_mtime(self, call: Call, gfid: Gfid, file: F) -> AbstractContextManager[None]:
+    def end_write(self, gfid: Gfid, file: F) -> None:
+        if not self._is_in_window(gfid):  # read the clock again: the write may have been slow
+            self._restamp(gfid, file, may_stay_open=True)
+
+    @contextmanager
+    def writing(self, call: Call, gfid: Gfid, file: F, *, empties: bool = False) -> Iterator[None]:
+        """Bracket a change of a file's contents. One that `empties` the file leaves nothing of an earlier edit."""
+        is_stamped = self.begin_write(call, gfid, file)
+        try:
+            yield
+            is_stamped = is_stamped or (empties and call.client in self._mirrors)
+        finally:
+            if is_stamped:
+                self.end_write(gfid, file)
+
+    @contextmanager
+    def setting_mtime(self, call: Call, gfid: Gfid, file: F) -> Iterator[None]:
         """Bracket a setattr that may change a file's mtime."""
-        if call.client not in self._mirrors:
-            return self._editing(gfid, file)
-        return _Change(self._restamp, gfid, file) if self._is_unedited(gfid, file) else _NO_STAMP
+        is_stamped = self._is_from_mirror(call, gfid, file) and self._is_unedited(gfid, file)
+        try:
+            yield
+        finally:
+            if is_stamped:
+                self._restamp(gfid, file)
 
     def writing_in_background(self, call: Call, gfid: Gfid, file: F) -> Callable[[], None]:
         """Begin a change that runs concurrently with other fops. Call the result when it has ended."""
-        if self.writing(call, gfid, file) is _NO_STAMP:
+        if not self.begin_write(call, gfid, file):
             return lambda: None
         running = self._in_background.setdefault(gfid, set())
 
         def finish() -> None:
             running.remove(finish)
             if self._in_background.get(gfid) is running:  # otherwise another client has edited the file meanwhile
-                self._written(gfid, file)
+                self.end_write(gfid, file)
                 if not running:
                     del self._in_background[gfid]
 
@@ -184,12 +195,14 @@ class Stamps(ABC, Generic[F, S]):
                 if stamp.covers(state := self._stat(file)):
                     self.put(gfid, state)
 
-    def _editing(self, gfid: Gfid, file: F) -> AbstractContextManager[None]:
-        """Make sure that no stamp covers a change that does not come from a mirror."""
+    def _is_from_mirror(self, call: Call, gfid: Gfid, file: F) -> bool:
+        """Classify a change. If it is not a mirror's, make sure that no open or pending stamp will cover it."""
+        if call.client in self._mirrors:
+            return True
         if self._open_stamps or self._in_background:
             self.seal(gfid, file)
             self._in_background.pop(gfid, None)
-        return _NO_STAMP
+        return False
 
     def _is_in_window(self, gfid: Gfid) -> bool:
         stamp = self._open_stamps.get(gfid)
@@ -206,29 +219,9 @@ class Stamps(ABC, Generic[F, S]):
             return False
         return stamp is None or stamp.covers(state)
 
-    def _written(self, gfid: Gfid, file: F) -> None:
-        if not self._is_in_window(gfid):  # read the clock again: the write may have been slow
-            self._restamp(gfid, file, may_stay_open=True)
-
     def _restamp(self, gfid: Gfid, file: F, may_stay_open: bool = False) -> None:
         try:
             state = self._stat(file)
         except OSError:
             return
         self.put(gfid, state, may_stay_open=may_stay_open)
-
-
-class _Change(Generic[F]):
-    """Stamps a file on exit. By default it does so after an error too, because a failed write may set the mtime."""
-
-    __slots__ = ("_even_on_error", "_file", "_gfid", "_stamp")
-
-    def __init__(self, stamp: Callable[[Gfid, F], None], gfid: Gfid, file: F, even_on_error: bool = True) -> None:
-        self._stamp, self._gfid, self._file, self._even_on_error = stamp, gfid, file, even_on_error
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if kind is None or self._even_on_error:
-            self._stamp(self._gfid, self._file)

@@ -41,6 +41,11 @@ class LastEqualRecord(ABC):
         followed = 0 if row is None or row.look == look else self._followed_since(now_ns - DAY_NS)
         return CopyState(look, now_ns, followed, row).pack()
 
+    def is_current(self, gfid: Gfid, st: Status) -> bool:
+        """Whether the file has not been touched since it was equal on all replicas."""
+        row = self._row(gfid)
+        return row is not None and row.rested and row.look == Look.of(st)
+
     def learn(self, gfid: Gfid, st: Status, packed: bytes, now_ns: int) -> None:
         """setxattr: all copies are equal. EAGAIN this copy was changed after it was read; EINVAL."""
         told = Equality.unpack(packed)

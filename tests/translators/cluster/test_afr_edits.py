@@ -12,6 +12,7 @@ import pytest
 import volgraph
 from volgraph import HealReport, Volume
 from volgraph.graph import Call, Fd, Loc, NewAttributes, Translator
+from volgraph.graph.drift import OUT_OF_BAND
 from volgraph.graph.last_equal import LAST_EQUAL_KEY
 from volgraph.testing import run, simulated
 from volgraph.translators import Afr, Memory, Unify
@@ -30,10 +31,10 @@ class Disks:
     async def edit(self, copy: int, data: bytes, mtime_ns: int | None = None) -> None:
         """On the disk itself, where the mirror does not see it."""
         brick, gfid = self.bricks[copy], await self.gfid()
-        await brick.truncate(ROOT, Loc(gfid), 0)
-        await brick.writev(ROOT, Fd(gfid), data, 0)
+        await brick.truncate(Call(client=OUT_OF_BAND), Loc(gfid), 0)
+        await brick.writev(Call(client=OUT_OF_BAND), Fd(gfid), data, 0)
         if mtime_ns is not None:
-            await brick.setattr(ROOT, Loc(gfid), NewAttributes(mtime_ns=mtime_ns))
+            await brick.setattr(Call(client=OUT_OF_BAND), Loc(gfid), NewAttributes(mtime_ns=mtime_ns))
         await anyio.sleep(60)
 
     async def gfid(self) -> Any:
@@ -133,7 +134,7 @@ def test_a_file_that_grows_just_before_it_is_compared() -> None:
         async def late(call: Call, loc: Loc, name: str | None) -> Any:
             if name == LAST_EQUAL_KEY:
                 brick.__dict__["getxattr"] = ask
-                await brick.writev(ROOT, Fd(gfid), b" and new", 3)
+                await brick.writev(Call(client=OUT_OF_BAND), Fd(gfid), b" and new", 3)
             return await ask(call, loc, name)
 
         brick.__dict__["getxattr"] = late

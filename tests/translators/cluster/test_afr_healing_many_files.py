@@ -28,6 +28,7 @@ from tests.translators.cluster.identity_bench import disks
 from tests.translators.cluster.identity_bench import mirror as known_mirror
 from tests.translators.cluster.lock_play import in_virtual_time
 from volgraph.graph import ROOT_GFID, Call, Fd, Flock, Loc, LockCommand, NewAttributes, fail
+from volgraph.graph.drift import OUT_OF_BAND
 from volgraph.graph.seams import Clock
 from volgraph.translators.cluster.afr.changelog import Kind
 from volgraph.translators.cluster.afr.healing import crawl, unbroken
@@ -225,11 +226,11 @@ async def test_a_persons_edit_of_a_file_that_a_killed_heal_has_made_is_kept(
         await behind(bench, b"")
         gfid, disk = (await bench.find("f0")).gfid, bench.bricks[1]
         await kill_heal_at(bench, "fsync")
-        written = await disk.writev(Call(), Fd(gfid), WEEK, 0)
+        written = await disk.writev(Call(client=OUT_OF_BAND), Fd(gfid), WEEK, 0)
         if then == "a later time":
-            await disk.setattr(Call(), Loc(gfid), NewAttributes(mtime_ns=written.post.mtime_ns + 1))
+            await disk.setattr(Call(client=OUT_OF_BAND), Loc(gfid), NewAttributes(mtime_ns=written.post.mtime_ns + 1))
         if then == "an earlier time":
-            await disk.setattr(Call(), Loc(gfid), NewAttributes(mtime_ns=1))
+            await disk.setattr(Call(client=OUT_OF_BAND), Loc(gfid), NewAttributes(mtime_ns=1))
         if then in ("a write to the source", "a write to both"):
             with bench.without(1):
                 await bench.write("f0", NEW)
@@ -379,7 +380,7 @@ async def test_what_a_person_wrote_into_one_copy_is_kept_beside() -> None:
         with bench.without(1):
             await write_all(bench, NEW)
             own = Fd((await bench.find("f0")).gfid, os.O_RDWR)
-            await bench.bricks[1].writev(bench.call, own, WEEK, 0)
+            await bench.bricks[1].writev(Call(client=OUT_OF_BAND), own, WEEK, 0)
         await healed(bench)
 
         assert contents(bench, 1) == {NEW, WEEK}

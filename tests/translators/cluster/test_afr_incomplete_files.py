@@ -19,6 +19,7 @@ from tests.translators.storage.memory_stores import copied
 from volgraph import Seams
 from volgraph.graph import ROOT_GFID, Buffer, Call, Fd, Graph, Loc, NewAttributes, State, fail
 from volgraph.graph.disk import Disk
+from volgraph.graph.drift import OUT_OF_BAND
 from volgraph.graph.pool import Pool
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.changelog import COUNTERS
@@ -336,8 +337,8 @@ async def part_on_a_full_disk(bench: Bench, takes: bytes, by_hand: bytes = b"") 
     def full(fop: str, args: tuple[Any, ...]) -> OSError | None:
         if fop != "writev":
             return None
-        brick.writev(Call(), fd, takes + by_hand, 3)
-        brick.setattr(Call(), Loc(fd.gfid), NewAttributes(mtime_ns=2 * 10**18))
+        brick.writev(Call(client=OUT_OF_BAND), fd, takes + by_hand, 3)
+        brick.setattr(Call(client=OUT_OF_BAND), Loc(fd.gfid), NewAttributes(mtime_ns=2 * 10**18))
         return fail(errno.ENOSPC)
 
     bench.switches[1].refuse = full

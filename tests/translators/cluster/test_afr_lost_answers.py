@@ -7,7 +7,8 @@ import os
 import pytest
 
 from tests.proofs.mutants.stage import Person, stage
-from volgraph.graph import Fd, Loc, NewAttributes
+from volgraph.graph import Call, Fd, Loc, NewAttributes
+from volgraph.graph.drift import OUT_OF_BAND
 from volgraph.testing import REPLY_LOST, REQUEST_LOST, Fate
 from volgraph.testing.time.loop import BACKENDS, run
 
@@ -39,7 +40,7 @@ def test_only_what_a_person_wrote_is_kept_beside(backend: str, fate: Fate, chang
             one.connections[1].refuses = {}
             await one.afr.rest()
             if edited:
-                await one.bricks[1].writev(one.call, Fd(fd.gfid, os.O_RDWR), b"by hand, and longer", 0)
+                await one.bricks[1].writev(Call(client=OUT_OF_BAND), Fd(fd.gfid, os.O_RDWR), b"by hand, and longer", 0)
             await one.write_and_flush(fd, b"more")
             await one.afr.rest()
             one.connections[1].go_down()

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from tests.translators.cluster.bench import Bench, afr_of, healed, mirror
-from volgraph.graph import ROOT_GFID, Fd, Loc, fail
+from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
+from volgraph.graph.drift import OUT_OF_BAND
 
 pytestmark = pytest.mark.anyio
 
@@ -112,7 +113,7 @@ async def test_one_name_with_two_objects_keeps_no_other_name_from_being_healed()
     async with mirror(3) as bench:
         for content, brick in zip((b"one", b"two"), bench.bricks, strict=False):  # behind the back of the afr
             made = await brick.mknod(bench.requesting(), Loc(parent=ROOT_GFID, name=b"n3"), 0o100644, 0, 0)
-            await brick.writev(bench.call, Fd(made.iatt.gfid, os.O_RDWR), content, 0)
+            await brick.writev(Call(client=OUT_OF_BAND), Fd(made.iatt.gfid, os.O_RDWR), content, 0)
         with bench.without(2):
             for number in (1, 2, 4, 5):
                 await bench.write(f"n{number}", b"x")

@@ -10,11 +10,14 @@ import attrs
 import pytest
 
 from tests.translators.storage.bricks import MODES, fails
+from tests.translators.storage.memory_stores import copied
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, NewAttributes, Translator, XattropKind
-from volgraph.graph.drift import CHANGED, DRIFT_KEY, UNCHANGED
+from volgraph.graph.drift import CHANGED, DRIFT_KEY, OUT_OF_BAND, UNCHANGED
 from volgraph.graph.last_equal import LAST_EQUAL_KEY, CopyState, Equality
 from volgraph.translators import Memory, Posix
-from volgraph.translators.storage.drift import DISCONNECTED_MAX, OUT_OF_BAND, MirrorClients
+from volgraph.translators.storage.drift import DISCONNECTED_MAX, MirrorClients
+from volgraph.translators.storage.memory import MemoryStore
+from volgraph.translators.storage.memory.journal import Keep
 from volgraph.translators.storage.posix.space import INLINE_MAX
 
 pytestmark = pytest.mark.anyio
@@ -159,6 +162,44 @@ async def test_a_file_that_is_equal_on_all_replicas_is_stamped(node: Translator)
         assert await drift(brick) is None
         await brick.setxattr(HEALER, Loc(GFID), {LAST_EQUAL_KEY: Equality(state.look, bytes(16), 7).pack()})
         assert await drift(brick) == UNCHANGED
+
+
+async def test_a_file_that_an_older_release_has_verified_is_stamped_by_the_next_verification(
+    node: Translator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("volgraph.translators.storage.last_equal.REST_NS", 0)
+    async with started(node) as brick:
+        await old_file(brick, OTHER)
+        state = CopyState.unpack((await brick.getxattr(OTHER, Loc(GFID), LAST_EQUAL_KEY)).values[LAST_EQUAL_KEY])
+        await brick.setxattr(OTHER, Loc(GFID), {LAST_EQUAL_KEY: Equality(state.look, bytes(16), 7).pack()})
+        assert await drift(brick) is None
+        await brick.getxattr(HEALER, Loc(GFID), LAST_EQUAL_KEY)
+        assert await drift(brick) == UNCHANGED
+
+        await brick.writev(OTHER, Fd(GFID, os.O_RDWR), b"edit", 4)
+        await brick.getxattr(HEALER, Loc(GFID), LAST_EQUAL_KEY)
+        assert await drift(brick) == CHANGED
+
+
+@pytest.mark.parametrize(("keep", "answer"), [("all", UNCHANGED), ("prefix", UNCHANGED), ("synced", CHANGED)])
+async def test_fsync_does_not_make_a_stamp_in_memory_durable(keep: Keep, answer: bytes) -> None:
+    brick = Memory("brick", store=MemoryStore(journal=True))
+    async with started(brick):
+        await brick.fsync(MIRROR, await create(brick))
+        await brick.fsyncdir(MIRROR, Fd(ROOT_GFID))
+        brick.crash(keep)
+        brick.restart()
+        assert await drift(brick) == answer
+
+
+async def test_a_snapshot_of_a_store_keeps_its_stamps() -> None:
+    brick = Memory("brick")
+    async with started(brick):
+        await old_file(brick)
+        snapshot = copied(brick.store)
+        await brick.writev(OTHER, Fd(GFID, os.O_RDWR), b"edit", 4)
+    async with started(Memory("restored", store=snapshot)) as restored:
+        assert await drift(restored) == UNCHANGED
 
 
 async def test_a_pre_op_identifies_a_mirror_on_a_new_connection(node: Translator) -> None:

@@ -21,6 +21,7 @@ from anyio.to_thread import run_sync
 from tests.translators.cluster.bench import Gate, Switch
 from volgraph import Graph, Volume
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
+from volgraph.graph.drift import OUT_OF_BAND
 from volgraph.graph.seams import Clock
 from volgraph.keeping.http import CONNECTION_SECONDS, CONNECTIONS_MAX, HEAD_BYTES_MAX
 from volgraph.keeping.keep import kept
@@ -72,7 +73,7 @@ async def edit_by_hand(copy: Switch, *names: bytes) -> None:
     gfid = ROOT_GFID
     for name in names:
         gfid = (await copy.child.lookup(Call(), Loc(parent=gfid, name=name))).iatt.gfid
-    await copy.child.writev(Call(), Fd(gfid), b"by hand", 0)
+    await copy.child.writev(Call(client=OUT_OF_BAND), Fd(gfid), b"by hand", 0)
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium: apt install chromium")

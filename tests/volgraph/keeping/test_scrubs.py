@@ -12,6 +12,7 @@ import attrs
 import pytest
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
+from volgraph.graph.drift import OUT_OF_BAND
 from volgraph.keeping.events import facts_of
 from volgraph.testing import run
 from volgraph.translators import Afr, Memory
@@ -42,7 +43,7 @@ def told(caplog: pytest.LogCaptureFixture, act: Callable[[Scene], Awaitable[None
 async def edit(disk: Memory, name: bytes) -> None:
     """A person changes a file on the disk itself, and the mirror hears nothing of it."""
     found = await disk.lookup(Call(), Loc(parent=ROOT_GFID, name=name))
-    await disk.writev(Call(), Fd(found.iatt.gfid), b"x", 7)
+    await disk.writev(Call(client=OUT_OF_BAND), Fd(found.iatt.gfid), b"x", 7)
 
 
 def test_an_edit_on_one_disk_is_found_within_the_time_of_the_plan(caplog: pytest.LogCaptureFixture) -> None:

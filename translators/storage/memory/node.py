@@ -224,12 +224,15 @@ class MemoryNode(Leaf):
         before = len(inode.contents.pages)
         self.store.change(inode, SparseBytes.resize, size)
         self.store.pages += len(inode.contents.pages) - before
-        self._written(call, inode, now, empties=not size)
-
-    def _written(self, call: Call, inode: Inode, now: int, *, empties: bool = False) -> None:
-        """Update the size, times and stamp of a file whose contents have changed."""
-        with self._stamps.writing(call, inode.gfid, inode, empties=empties):
+        with self._stamps.writing(call, inode.gfid, inode, empties=not size):
             inode.touch(now)
+
+    def _written(self, call: Call, inode: Inode) -> None:
+        """Update the size, times and stamp of a file whose contents have changed."""
+        is_stamped = self._stamps.begin_write(call, inode.gfid, inode)
+        inode.touch(self._now())
+        if is_stamped:
+            self._stamps.end_write(inode.gfid, inode)
 
     # --- answers -----------------------------------------------------------------------------------------------------
 

@@ -51,6 +51,8 @@ def _get(node: MemoryNode, call: Call, inode: Inode, name: str | None) -> ReadyR
     if is_meant(call, inode.gfid, name):
         return ReadyReply(Xattrs({name: node.store.missed.answer(call)}))
     if name == LAST_EQUAL_KEY and inode.is_file and permission.exempt(call):
+        if node.store.last_equal.is_current(inode.gfid, inode.st):  # a healer does not store such a row again
+            node._stamps.accept(call, inode.gfid, inode)
         return ReadyReply(Xattrs({name: node.store.last_equal.answer(inode.gfid, inode.st, node._now())}))
     if name not in inode.xattrs:
         raise fail(errno.ENODATA, name)

@@ -141,10 +141,15 @@ class ContentFops:
         node.brick.reserve.written(call, size)
         answers = self._answers_before(call, call.xdata, slot, offset) if call.xdata else None
         pre = disk.fstat(descriptor) if call.attributes else None
-        with node.brick.stamps.writing(call, slot.gfid, descriptor):
+        stamps = node.brick.stamps
+        is_stamped = size and stamps.begin_write(call, slot.gfid, descriptor)  # `writing` would cost a microsecond
+        try:
             count = disk.pwrite(descriptor, data, offset)
             if count < size:
                 count += self._write_rest(descriptor, data, offset, count)
+        finally:
+            if is_stamped:
+                stamps.end_write(slot.gfid, descriptor)
         written = Written(count) if pre is None else lazy_replies.Written(count, slot, pre, disk.fstat(descriptor))
         if answers:
             written.xdata = answers

@@ -59,6 +59,8 @@ class XattrFops:
         found = self.objects.found(loc)
         if name == LAST_EQUAL_KEY and found.is_file and permission.exempt(call):
             known, now = self.node.brick.last_equal, self.node.seams.clock.time_ns()
+            if known.is_current(found.gfid, found.st):  # a healer does not store such a row again
+                self.node.brick.stamps.accept(call, found.gfid, found.st)
             return ReadyReply(Xattrs({name: known.answer(found.gfid, found.st, now)}))
         return ReadyReply(self._get(call, found.gfid, found.where, name))
 
