@@ -20,6 +20,7 @@ from .attributes import attributes
 from .contents import contents
 from .contract import Contract
 from .directories import directories
+from .drift import drift
 from .failures import failures
 from .locks import locks
 from .names import names
@@ -28,7 +29,7 @@ from .sizes import sizes
 from .together import together
 from .xattrs import xattrs
 
-CHAPTERS = (names, directories, contents, sizes, attributes, xattrs, permissions, locks, together, failures)
+CHAPTERS = (names, directories, contents, sizes, attributes, drift, xattrs, permissions, locks, together, failures)
 
 
 def contracts(*, brick: bool = True) -> list[Contract]:
