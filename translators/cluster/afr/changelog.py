@@ -118,11 +118,16 @@ def is_dirty_key(name: str) -> bool:
 
 
 def highest(replicas: Iterable[Xdata | None]) -> dict[str, bytes]:
-    """Return the highest value of each afr counter in the xattrs of several replicas, without zeros."""
+    """Return the highest value of each afr counter and generation number in the xattrs of several replicas.
+
+    Counters that are zero everywhere are left out.
+    """
     merged: dict[str, bytes] = {}
     for name, value in (item for xattrs in replicas for item in (xattrs or {}).items()):
         if index_of(name) is not None and any(counters := unpacked(value)):
             merged[name] = COUNTERS.pack(*map(max, counters, unpacked(merged.get(name))))
+        elif name.endswith(MILESTONE_SUFFIX) and isinstance(value, bytes):
+            merged[name] = max(value, merged.get(name, b""))  # big-endian, so bytes compare like numbers
     return merged
 
 

@@ -27,11 +27,12 @@ from volgraph.graph import Gfid
 from volgraph.graph.graph import own_nodes
 from volgraph.graph.lazy_attrs import define, field
 
-from ..changelog import COUNTERS, NONE, Kind, Record, packed, unpacked
+from ..changelog import Kind, Record, packed
 from ..reads.inspecting import ABSENT, copies_of, look
 from ..replica_set import ReplicaSet
 from ..verdict import conflict, contents_of, direction
 from .healing import Healing
+from .notes import keep_keys_from_above
 
 HEALED_FROM_ABOVE = (Kind.METADATA, Kind.DATA)
 """In this order: a file whose attributes are in split-brain cannot be written."""
@@ -121,33 +122,10 @@ async def _take_one_copy(node: ReplicaSet, gfid: Gfid, kind: Kind) -> None:
         if direction(node.suspects.as_if_blamed(copies, kind), kind, node.copies.quorum.majority).split:
             taken = min(node.suspects.prefer_trusted(copies))
             if kind is Kind.METADATA:
-                await _keep_marks_of_afrs_above(healing, taken)
+                await keep_keys_from_above(healing, taken)
             await healing.blame(kind, [taken], copies.keys() - {taken})
             for witness, copy in sorted(copies.items()):
                 blame = copy.record.pending[taken][kind]
                 if blame:
                     await healing.add(witness, healing.loc, {node.copies.keys.pending[taken]: packed(kind, -blame)})
     await node.heal(gfid)
-
-
-async def _keep_marks_of_afrs_above(healing: Healing, taken: int) -> None:
-    """Give the copy that is `taken` all marks of afrs above that its siblings have. To this afr those marks are
-    attributes like any other, so the heal overwrites them on the siblings. What only a sibling knew, of missed changes
-    or unknown outcomes, would be lost."""
-    marks = {
-        child: {name: unpacked(value) for name, value in xattrs.items() if _is_mark_of_another(name, healing.afr)}
-        for child, xattrs in healing.xattrs.items()
-    }
-    lacking = {}
-    for name in frozenset().union(*marks.values()):
-        own = marks[taken].get(name, NONE)
-        highest = map(max, zip(*(each.get(name, NONE) for each in marks.values()), strict=True))
-        more = [high - low for high, low in zip(highest, own, strict=True)]
-        if any(more):
-            lacking[name] = COUNTERS.pack(*more)
-    if lacking:
-        await healing.add(taken, healing.loc, lacking)
-
-
-def _is_mark_of_another(name: str, afr: ReplicaSet) -> bool:
-    return name.startswith("trusted.afr.") and not afr.copies.keys.owned(name)

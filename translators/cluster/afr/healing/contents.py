@@ -49,6 +49,7 @@ from .examining import (
 from .healing import AfterOthers, Healing, NotNow
 from .keeping import keep_bytes_beside
 from .later_writes import was_written_later
+from .notes import keep_keys_from_above
 from .renamed_files import require_same_name
 from .report import NOWHERE_WHOLE
 from .restored_marks import doubt_restored_marks
@@ -509,8 +510,8 @@ async def heal_metadata(healing: Healing, found: Callable[[Gfid], None]) -> bool
 
     Which copies are right, in this order:
 
-    1. Every copy is blamed: of directories that differ only in their times, the latest. Else the one that the policy
-       chooses. SplitBrain: there is no policy, or it cannot tell.
+    1. Every copy is blamed: of directories that differ only in their times and in the keys of mirrors above, the
+       latest. Else the one that the policy chooses. SplitBrain: there is no policy, or it cannot tell.
     2. Some copies are not blamed, and all outcomes are known: these copies.
     3. Some copies are not blamed, but an outcome is unknown: the first of them.
     """
@@ -520,12 +521,14 @@ async def heal_metadata(healing: Healing, found: Callable[[Gfid], None]) -> bool
     if not healing.marked(Kind.METADATA):
         return False
     direction = healing.directed(Kind.METADATA)
-    if direction.split:
+    if is_split := direction.split:
         each = [frozenset((child,)) for child in sorted(healing.copies)]
         right = latest_of_equal_directories(healing) or choose(healing, each, other_attributes(healing))
         direction = Direction(right, frozenset(healing.copies) - right)
     sources, sinks = set(direction.sources), set(direction.sinks)
     source = min(sources - healing.stand_ins or sources)
+    if is_split:
+        await keep_keys_from_above(healing, source)
     await _require_same_object(healing)
     if healing.in_doubt(Kind.METADATA, sources):
         sinks |= sources - {source}

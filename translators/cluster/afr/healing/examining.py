@@ -32,7 +32,7 @@ from .comparing import (
 from .edits import access_that_counts, copies_that_count, remember, states_of
 from .healing import Healing, NotNow, lacking
 from .keeping import replace_symlink
-from .notes import Seen, has_all
+from .notes import Seen, differ_only_in_afr_keys, has_all
 from .report import difference
 from .resolving import Undecided
 from .unreadable import CANNOT_READ, unreadable_copies
@@ -298,10 +298,16 @@ def choose(healing: Healing, groups: Sequence[frozenset[int]], why: str) -> froz
 
 
 def latest_of_equal_directories(healing: Healing) -> frozenset[int] | None:
-    """The copy of a directory that was changed last, if all have the same attributes but for their times. A unify above
-    gives a copy that is back the directories that it lacks: a person would have nothing to choose between."""
+    """Return the replica of a directory that was changed last, if an operator would have nothing to choose between.
+
+    That holds if the replicas differ only in their times, as after a unify above has recreated a directory, and in the
+    keys of mirrors above, which are merged.
+    """
     copies = healing.copies
-    if healing.away or healing.right or not copies[min(copies)].iatt.is_dir or len(_groups_of_equals(healing)) > 1:
+    if healing.away or healing.right or not copies[min(copies)].iatt.is_dir:
+        return None
+    first, *others = (Seen(copy.iatt, healing.xattrs[child]) for child, copy in copies.items())
+    if not all(differ_only_in_afr_keys(healing.afr.copies.keys, first, other) for other in others):
         return None
     return frozenset((max(sorted(copies), key=lambda child: copies[child].iatt.mtime_ns),))
 

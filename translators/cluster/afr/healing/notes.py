@@ -11,9 +11,11 @@ from collections.abc import Iterable
 from volgraph.graph import Iatt, Xdata
 from volgraph.graph.lazy_attrs import frozen
 from volgraph.translators.cluster.kept_from_above import KEPT_FROM_ABOVE
+from volgraph.translators.storage.heal_index import AFR_PREFIX
 
-from ..changelog import Keys
+from ..changelog import Keys, highest
 from .comparing import device, xattrs_to_share
+from .healing import Healing
 from .report import difference
 
 NOTES = ("trusted.afr.", "trusted.volgraph.disk", *KEPT_FROM_ABOVE)
@@ -38,3 +40,26 @@ def _lacks_only_notes(keys: Keys, one: Seen, other: Seen) -> bool:
     expected = {key: value for key, value in have.items() if key in left or not key.startswith(NOTES)}
     same_object = device(one.iatt) == device(other.iatt) and not difference("", one.iatt, "", other.iatt)
     return same_object and left == expected
+
+
+def differ_only_in_afr_keys(keys: Keys, one: Seen, other: Seen) -> bool:
+    """Return whether two replicas have equal attributes, apart from their times and the keys of mirrors above."""
+    first, second = xattrs_to_share(keys, one.xattrs, other.xattrs)
+    differing = (name for name in {*first, *second} if first.get(name) != second.get(name))
+    return not difference("", one.iatt, "", other.iatt) and all(name.startswith(AFR_PREFIX) for name in differing)
+
+
+async def keep_keys_from_above(healing: Healing, winner: int) -> None:
+    """Give the winner of a split-brain in the attributes what mirrors above have stored on the other replicas.
+
+    To this afr those keys are ordinary attributes, which the heal would overwrite. A lost pending counter would hide a
+    missed change, and a lower generation number would make the mirror above take this one for a restored backup.
+    """
+    keys, own = healing.afr.copies.keys, healing.xattrs[winner]
+    stored = [xattrs_to_share(keys, healing.xattrs[child], own)[0] for child in sorted(healing.copies)]
+    lacking = {name: value for xattrs in stored for name, value in xattrs.items() if name not in own}
+    merged = lacking | highest(stored)
+    changed = {name: value for name, value in merged.items() if name.startswith(AFR_PREFIX) and value != own.get(name)}
+    if changed:
+        await healing.child(winner).setxattr(healing.call, healing.loc, changed)
+        own.update(changed)
