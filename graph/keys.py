@@ -63,3 +63,7 @@ NAMELESS_KEY = "volgraph.nameless"
 HOLDER_KEY = "volgraph.holder"
 """In the xdata of a `statfs` of a file: a unify tells the space of the child that has the file, and in the xdata of the
 reply its name."""
+
+SETTLE_KEY = "volgraph.settle"
+"""In the xdata of a healer's lookup: a bit for each kind of change (data 1, metadata 2, entry 4). A mirror first heals
+the object if such a change has an unknown outcome among its replicas, and replies EBUSY if it cannot."""

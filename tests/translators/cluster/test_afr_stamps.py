@@ -136,6 +136,27 @@ def test_an_edit_on_an_offline_replica_survives_the_removal():
     run(main, seed=1)
 
 
+def test_a_stamped_write_that_is_newer_than_its_accuser_is_kept():
+    """Brick b is as a rollback leaves it: it blames a for an old change, and lacks a later write."""
+
+    async def main():
+        a, b = Memory("a"), Memory("b")
+        to_a = Switch("to-a", [a])
+        async with volgraph.open(Afr("m", [to_a, b], self_heal_daemon=False), seams=simulated(1)) as vol:
+            await put(vol, "/log", "w", b"first")
+            to_a.turn(False)
+            await put(vol, "/log", "a", b", second")
+            await anyio.sleep(10)
+            as_a_mirror = Call(xdata={"trusted.afr.dirty": 12})
+            gfid = (await a.lookup(as_a_mirror, Loc(parent=ROOT_GFID, name=b"log"))).iatt.gfid
+            await a.writev(Call(), Fd(gfid, os.O_RDWR), b"the third version", 0)
+            to_a.turn(True)
+            await vol.heal()
+            assert b"the third version" in (await contents(vol)).values()
+
+    run(main, seed=1)
+
+
 class Header(Translator):
     """Stores each non-empty file behind 16 bytes, as a cipher does."""
 

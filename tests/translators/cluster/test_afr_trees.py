@@ -1,8 +1,10 @@
 """Mirrors stacked on served mirrors."""
 
 import errno
-from contextlib import asynccontextmanager
-from itertools import pairwise
+import os
+from contextlib import asynccontextmanager, suppress
+from itertools import count, pairwise
+from unittest import mock
 
 import anyio
 import pytest
@@ -10,12 +12,13 @@ import pytest
 import volgraph
 from tests.translators.cluster.bench import Switch
 from tests.translators.cluster.served_tree import empty_tree, put, record_fops, served_tree
-from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Loc, XattropKind, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Fd, Gfid, Loc, XattropKind, fail
 from volgraph.graph.missed import STOOD_KEY, expecting
-from volgraph.testing import run, simulated
+from volgraph.testing import afr, brick, draw_faults, draw_workload, run, simulate, simulated, violations
 from volgraph.translators import Afr, Memory, Unify
 from volgraph.translators.cluster.afr.changelog import Kind, packed, unpacked
 from volgraph.translators.cluster.afr.reads import indices
+from volgraph.translators.protocol.served_chain import ServedChain
 
 
 def at(name):
@@ -34,6 +37,28 @@ def test_closing_a_file_leaves_no_lock_on_an_inner_server():
             assert [node.locks.held for node in tree.nodes.values() if isinstance(node, Memory)] == [0] * 5
             with anyio.fail_after(120):
                 await put(tree.vol, "/f", "r+")
+
+    run(main, seed=1)
+
+
+def decode_late(chain, procedure, caller, request):
+    """Resolve the fd of a chained call only in its turn, as the servers of release 0.2 do."""
+    args = []
+    chain.left.append((procedure, lambda: chain.serving.wind(chain.header, procedure, request, args), args))
+
+
+@mock.patch.object(ServedChain, "_decode", decode_late)
+def test_a_release_does_not_overtake_an_unlock_on_an_older_server():
+    async def main():
+        async with served_tree(2) as tree:
+            await put(tree.vol, "/f")
+            top = tree.nodes["n"]
+            fd = Fd((await top.lookup(Call(), at(b"f"))).iatt.gfid, os.O_RDWR)
+            await top.open(Call(), Loc(fd.gfid), os.O_RDWR, fd)
+            await top.fsetxattr(Call(), fd, {"user.colour": b"red"})
+            top.release(fd)
+            await anyio.sleep(20)
+            assert [node.locks.held for node in tree.nodes.values() if isinstance(node, Memory)] == [0] * 4
 
     run(main, seed=1)
 
@@ -156,9 +181,8 @@ def test_the_cost_of_a_healthy_tree_does_not_grow_with_its_files(monkeypatch, ac
     assert 0 < few == many
 
 
-def test_a_heal_finds_missed_writes_through_the_index_of_a_served_mirror(monkeypatch):
-    monkeypatch.setattr(indices, "ENTRY_BYTES", 50_000)  # several pages
-
+@mock.patch.object(indices, "ENTRY_BYTES", 50_000)  # several pages
+def test_a_heal_finds_missed_writes_through_the_index_of_a_served_mirror():
     async def main():
         async with served_tree(2, self_heal_daemon=False) as tree:
             vol, paths = tree.vol, [f"/f{number}" for number in range(7)]
@@ -194,14 +218,14 @@ def test_each_level_adds_the_same_number_of_fops(monkeypatch):
             return len(seen) / 2**depth
 
     counts = [run(lambda depth=depth: fops_at_a_brick(depth), seed=1).value for depth in (1, 2, 3)]
-    assert [deeper - count for count, deeper in pairwise(counts)] == [4, 4]
+    assert [deeper - fops for fops, deeper in pairwise(counts)] == [4, 4]
 
 
 @asynccontextmanager
 async def inner_mirror(replicas):
     """A mirror with one file, its bricks, and the location of the file."""
     bricks = [Memory(f"m{number}") for number in range(replicas)]
-    inner = Afr("inner", [Switch(f"s{brick.name}", [brick]) for brick in bricks], self_heal_daemon=False)
+    inner = Afr("inner", [Switch(f"s{each.name}", [each]) for each in bricks], self_heal_daemon=False)
     async with volgraph.open(inner, seams=simulated(1)) as vol:
         await put(vol, "/f")
         yield inner, bricks, Loc((await inner.lookup(Call(), at(b"f"))).iatt.gfid)
@@ -225,7 +249,7 @@ def test_a_replica_that_misses_a_change_of_a_flag_is_healed(amount):
             inner.children[0].refuse = lambda *_: None
             assert await flag_of(inner, loc) == 1 + amount
             assert [item.blamed for item in (await inner.heal()).healed] == [("sm0",)]
-            assert [await flag_of(brick, loc) for brick in bricks] == [1 + amount] * 2
+            assert [await flag_of(each, loc) for each in bricks] == [1 + amount] * 2
 
     run(main, seed=1)
 
@@ -240,7 +264,7 @@ def test_a_surplus_flag_on_one_replica_is_shown_and_can_be_removed(holder):
             assert (await inner.heal(full=True)).clean
             assert await flag_of(inner, loc) == 1
             await add_to_flag(inner, loc, -1)
-            assert [brick.marks() for brick in bricks] == [{}] * 3
+            assert [each.marks() for each in bricks] == [{}] * 3
 
     run(main, seed=1)
 
@@ -254,5 +278,132 @@ def test_a_flag_takes_a_transaction_on_bricks_of_glusterfs(monkeypatch):
             inner.children[0].seen.clear()
             await add_to_flag(inner, loc, 1)
             assert inner.children[0].seen == ["inodelk", "xattrop", "xattrop", "xattrop", "inodelk"]
+
+    run(main, seed=1)
+
+
+# --- faults inside a subtree ------------------------------------------------------------------------------------------
+
+
+def contents_of_bricks(tree, path):
+    return {name: bytes(node.image()[path].content) for name, node in tree.nodes.items() if isinstance(node, Memory)}
+
+
+@pytest.mark.parametrize("ahead", ["n00", "n01"])
+def test_an_inner_mirror_settles_an_unknown_outcome_before_the_mirror_above_heals(ahead):
+    """The server of n0 has died in a write that reached one of its bricks. Both mirrors must choose a version."""
+
+    async def main():
+        async with empty_tree() as tree:
+            left = await tree.serve(await tree.mirror("n0", (0, 0), self_heal_daemon=False))
+            right = await tree.serve(await tree.mirror("n1", (0, 0)))
+            await tree.open(Afr("n", [left, right], self_heal_daemon=False))
+            await put(tree.vol, "/f", "w", b"old")
+            await anyio.sleep(60)
+            loc = Loc((await left.lookup(Call(), at(b"f"))).iatt.gfid)
+            dirty = {"trusted.afr.dirty": packed(Kind.DATA, 1)}
+            for node in (left, right, tree.nodes["n00"], tree.nodes["n01"]):
+                await node.xattrop(Call(), loc, XattropKind.ADD_ARRAY, dirty)
+            await tree.nodes[ahead].writev(Call(), Fd(loc.gfid, os.O_RDWR), b"newer", 0)
+            assert (await tree.nodes["n"].heal()).clean
+            assert (await tree.nodes["n0"].heal()).clean
+            assert len(set(contents_of_bricks(tree, "/f").values())) == 1
+
+    run(main, seed=1)
+
+
+@pytest.mark.parametrize("sites", [["n0"], ["n0", "n1"]])
+def test_what_a_served_mirror_lost_with_its_power_is_healed_from_above(sites):
+    """The inner mirrors have healed their own bricks long before the mirror above is back."""
+
+    async def sync(leaf):
+        await leaf.fsync(Call(), Fd((await leaf.lookup(Call(), at(b"f"))).iatt.gfid), 0)
+        await leaf.fsyncdir(Call(), Fd(ROOT_GFID, is_dir=True), 0)
+
+    async def main():
+        async with served_tree(2) as tree:
+            await put(tree.vol, "/f", "w", b"synced")
+            await anyio.sleep(60)
+            for leaf in ("n00", "n01", "n10", "n11"):
+                await sync(tree.nodes[leaf])
+            await put(tree.vol, "/f", "a", b", and not synced")
+            await anyio.sleep(5)
+            async with tree.offline("n0"), tree.offline("n1"):
+                for site in sites:
+                    for leaf in (tree.nodes[f"{site}0"], tree.nodes[f"{site}1"]):
+                        if site == "n1":
+                            await sync(leaf)
+                        leaf.crash("synced")
+                        leaf.restart()
+                await anyio.sleep(60)
+                assert contents_of_bricks(tree, "/f")["n00"] == b"synced"
+            assert set(contents_of_bricks(tree, "/f").values()) == {b"synced, and not synced"}
+            assert (await tree.vol.health()).verdict == "healthy"
+            assert not tree.nodes["n"].suspects.children
+
+    run(main, seed=1)
+
+
+def test_served_mirrors_that_all_lost_power_are_compared_only_after_each_has_healed_itself():
+    """Otherwise the mirror above would compare a replica that the inner mirror then overwrites."""
+
+    async def main():
+        async with empty_tree() as tree:
+            sites = [await tree.serve(await tree.mirror(name, (0, 0), self_heal_daemon=False)) for name in ("n0", "n1")]
+            await tree.open(Afr("n", sites, self_heal_daemon=False))
+            await put(tree.vol, "/f", "w", b"old")
+            await anyio.sleep(60)
+            gfid = (await sites[0].lookup(Call(), at(b"f"))).iatt.gfid
+            unread = tree.nodes[f"n0{1 - tree.nodes['n0'].choice.of({0, 1}, gfid)}"]
+            await unread.writev(Call(), Fd(gfid, os.O_RDWR), b"newer", 0)
+            for leaf in [node for node in tree.nodes.values() if isinstance(node, Memory)]:
+                await leaf.fsync(Call(), Fd(gfid), 0)
+                await leaf.fsyncdir(Call(), Fd(ROOT_GFID, is_dir=True), 0)
+                leaf.crash("synced")
+                leaf.restart()
+            await anyio.sleep(60)
+            for name in ("n", "n0", "n1", "n"):
+                with suppress(OSError):
+                    await tree.nodes[name].heal(full=bool(tree.nodes[name].suspects.children))
+            assert set(contents_of_bricks(tree, "/f").values()) == {b"newer"}
+
+    run(main, seed=1)
+
+
+def test_a_pair_whose_disks_lose_power_in_turn_recovers_without_an_operator():
+    left, right = (afr(f"t{side}", brick(f"t{side}l"), brick(f"t{side}r"), quorum="none") for side in "lr")
+    shape = afr("t", left, right, quorum="none")
+    assert violations(simulate(shape, draw_workload(12, steps=12), draw_faults(12, shape, seconds=36), seed=1)) == []
+
+
+@pytest.mark.parametrize("served", [False, True])
+@pytest.mark.parametrize("last", [0, 1])
+def test_a_pair_whose_replicas_were_each_used_alone_does_not_look_restored(served, last):
+    """Each replica has stored other generation numbers for the mirror above, so their roots are in split-brain."""
+
+    async def main():
+        stores = {name: Memory(name).store for name in ("a", "b", "c")}
+        hosts = (f"client-{number}" for number in count())  # each draws other gfids
+
+        @asynccontextmanager
+        async def opened(offline=None):
+            async with empty_tree() as tree:
+                pair = [Switch(f"to-{name}", [Memory(name, store=stores[name])], on=name != offline) for name in "ab"]
+                inner = Afr("pair", pair)
+                top = Afr("n", [await tree.serve(inner) if served else inner, Memory("c", store=stores["c"])])
+                await tree.open(top, host=next(hosts))
+                yield tree.vol
+                await anyio.sleep(60)
+
+        async with opened() as vol:
+            await vol.mkdir("/both")
+        for offline in ("ab", "ba")[last]:
+            async with opened(offline) as vol:
+                await vol.mkdir(f"/without-{offline}")
+        async with opened() as vol:
+            await anyio.sleep(120)
+            assert (await vol.heal()).clean
+            assert (await vol.health()).verdict == "healthy"
+        assert [sorted(store.image()) for store in stores.values()] == [["/", "/both", "/without-a", "/without-b"]] * 3
 
     run(main, seed=1)

@@ -48,7 +48,7 @@ from volgraph.graph.answers import answers_of, replies_at_once
 from volgraph.graph.drift import DRIFT_KEY
 from volgraph.graph.errors import CopiesDiffer
 from volgraph.graph.free_paths import FREE_PATH_KEY
-from volgraph.graph.keys import SUSPECT_KEY
+from volgraph.graph.keys import SETTLE_KEY, SUSPECT_KEY
 from volgraph.graph.missed import MISSED_KEY, expected_by, expecting
 from volgraph.graph.ways import Way
 from volgraph.translators.storage.heal_index import INDEX_GFID_OF_KEY
@@ -71,7 +71,7 @@ from .reads.inspecting import nothing_is_marked
 from .reads.joined_listing import Ask, Compare, JoinedListing
 from .reads.listed_copies import compare_listed
 from .reads.listing import GLUSTERFS_OWN
-from .reads.lookup import lookup, object_at
+from .reads.lookup import lookup, lookup_settled, object_at
 from .reads.reading import read
 from .verdict import with_agreed_drift
 
@@ -120,6 +120,8 @@ class Afr(Assembly):
         return await lookup_along(self, call, way)
 
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
+        if call.xdata and SETTLE_KEY in call.xdata:
+            return await lookup_settled(self, call, loc)
         return await lookup(self, call, loc)
 
     async def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Made:

@@ -131,6 +131,7 @@ class Assembly(ReplicaSet):
             farewells=f"{own}.farewells.volgraph-id",
             used=f"{own}.used.volgraph-id",
             wanted=f"{own}.wanted.volgraph-id",
+            lost_power=f"{own}.lost-power.volgraph-id",
             incomplete=incomplete_key(self.name),
             arbiters=frozenset((len(self.children) - 1,) if self.arbiter_count else ()),
         )

@@ -36,6 +36,7 @@ from operator import sub
 import attrs
 
 from volgraph.graph import Iatt, Xdata
+from volgraph.graph.keys import SETTLE_KEY
 from volgraph.graph.lazy_attrs import define, frozen
 from volgraph.translators.storage.heal_index import DIRTY, MILESTONE_SUFFIX, index_of
 from volgraph.translators.storage.heal_index import STANDS_IN as STANDS_IN
@@ -112,6 +113,11 @@ def unpacked(value: object) -> Counters:
     return NONE
 
 
+def settling(*kinds: Kind) -> dict[str, int]:
+    """Return the xdata of a lookup that makes afrs below settle these kinds of change first."""
+    return {SETTLE_KEY: sum(1 << kind for kind in kinds)}
+
+
 def is_dirty_key(name: str) -> bool:
     """Return whether an xattr is the dirty flag of any afr."""
     return index_of(name) == DIRTY
@@ -173,6 +179,8 @@ class Keys:
     """On each root: when the copy last took part (see `older_disks`)."""
     wanted: str = ""
     """On each root: for which number of copies all files were healed last (see `number_of_copies`)."""
+    lost_power: str = ""
+    """On each root: a mirror above has yet to heal what this one may have lost with its power (see `suspects`)."""
     incomplete: str = ""
     """For the mark of a file of which this copy has only a part."""
     arbiters: frozenset[int] = NOBODY
@@ -204,7 +212,7 @@ class Keys:
     @own.default
     def _all_names(self) -> frozenset[str]:
         of_changes = (self.dirty, self.own_dirty, self.incomplete, *self.pending, *self.moved)
-        notes = (self.compared, self.history, self.versions, self.used, self.wanted, self.farewells)
+        notes = (self.compared, self.history, self.versions, self.used, self.wanted, self.farewells, self.lost_power)
         milestones = (*self.milestones, self.passed_without)
         return frozenset((*of_changes, self.identity, self.copies, self.replaced, self.filling, *notes, *milestones))
 

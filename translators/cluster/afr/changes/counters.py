@@ -21,7 +21,7 @@ import errno
 import struct
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from volgraph.graph import Call, Fd, Loc, Outcome, Translator, XattropKind, Xattrs, fan_out
 from volgraph.graph.missed import MISSED_KEY
@@ -37,13 +37,15 @@ from .attributes import change_attributes
 from .change import Change, carried_out_alone
 from .transaction import Transaction
 
+T = TypeVar("T", Loc, Fd)
+
 ADD = XattropKind.ADD_ARRAY
 AMOUNTS = struct.Struct(">3i")
 """The signed numbers that an xattrop adds to the three counters of a key."""
 
 
 async def change_counters(
-    afr: ReplicaSet, files: OpenFiles, call: Call, target: Loc | Fd, kind: XattropKind, values: Mapping[str, bytes]
+    afr: ReplicaSet, files: OpenFiles, call: Call, target: T, kind: XattropKind, values: Mapping[str, bytes]
 ) -> Xattrs:
     """Carry out xattrop or fxattrop on all replicas."""
     target = await object_at(afr, call, target)

@@ -456,7 +456,7 @@ class NameChanges:
         for gfid in directories if len(directories) > 1 else ():
             one, other = [await readable_for(afr, call, Loc(each)) for each in directories]
             if one and other and one.isdisjoint(other):
-                await afr.healer.heal_directory(gfid)
+                await afr.healer.heal_now(gfid)
 
     async def _settle(self, touched: Sequence[Loc]) -> None:
         """The change needs a copy that has missed names here: the others are no quorum, or have missed some, too. So

@@ -8,7 +8,8 @@ A brick says that it is suspect when its root is looked up. An afr with such a c
 - **All children that are up are suspect.** The marks alone decide which copies are good. A full heal first compares the
   copies, and marks what differs.
 - **Suspects may have acknowledged a change without any trusted child.** Then this afr is suspect itself, to an afr
-  above it (`decisive`).
+  above it (`decisive`). An afr behind a server cannot know when that one will come. It trusts its bricks once they are
+  equal, and stays suspect to the afr above by a key on their roots (`Keys.lost_power`).
 
 A suspect needs no marks on disk that blame it for everything, as it says itself that it is suspect. Such marks would do
 harm if the trusted copies went away and the suspect went on alone. It would blame them for missing its changes, while
@@ -28,6 +29,9 @@ from volgraph.graph.missed import Stood
 from ..changelog import Kind, added, one_miss
 from ..copies import Copies
 from ..verdict import Copy, contents_of, readable, stand_ins
+
+SUSPECT, UNRECONCILED = 1, 2
+"""The values of `SUSPECT_KEY` in a reply. With the second, the replicas of the afr may still differ from each other."""
 
 
 class Suspects:
@@ -72,10 +76,11 @@ class Suspects:
     def shown(self, xdata: Xdata | None) -> Xdata | None:
         """Correct the reply to a lookup of the root, for an afr above. The reply comes from one child, and says only
         whether that child is suspect."""
-        if self.decisive == (SUSPECT_KEY in (xdata or {})):
+        if self.decisive or self._copies.keys.lost_power in (xdata or {}):
+            return {**(xdata or {}), SUSPECT_KEY: SUSPECT if self.children <= self.refilled else UNRECONCILED}
+        if xdata is None or SUSPECT_KEY not in xdata:
             return xdata
-        others = {name: value for name, value in (xdata or {}).items() if name != SUSPECT_KEY}
-        return {**others, SUSPECT_KEY: 1} if self.decisive else others
+        return {name: value for name, value in xdata.items() if name != SUSPECT_KEY}
 
     def prefer_trusted(self, copies: Collection[int]) -> frozenset[int]:
         """The trusted ones among some good copies; all of them if none is trusted."""

@@ -863,9 +863,9 @@ class Crawler:
                 await self._log_remarks(gfid, remarks)
         self.wake()
 
-    async def heal_directory(self, gfid: Gfid) -> None:
-        """Heal the names of a directory while a caller waits, and take its marks back. What cannot be done now stays on
-        record, and contents follow in the background."""
+    async def heal_now(self, gfid: Gfid) -> None:
+        """Heal one object while a caller waits, without waiting for other heals. What cannot be done now stays pending,
+        and the contents of a directory's entries follow in the background."""
         with suppress(OSError, NotNow, SplitBrain), self._faults.as_errors(gfid):
             await heal_object(Healing(self.afr, gfid, self.afr.copies.own_call()), untold)
         self.wake()

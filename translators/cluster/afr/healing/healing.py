@@ -41,7 +41,7 @@ from volgraph.graph.missed import MISSED_KEY, Missed, Stood, copy_tag, ours, pac
 from volgraph.graph.stamps import stamped
 from volgraph.translators.cluster.synced_root import NEVER_SYNCED
 
-from ..changelog import NONE, ZEROS, Kind, Record, about, added, one_change, one_miss, packed, taken_back
+from ..changelog import NONE, ZEROS, Kind, Record, about, added, one_change, one_miss, packed, settling, taken_back
 from ..locks.child_locks import EntryLock, InodeLock, Lock
 from ..locks.held import held
 from ..on_record import LONG, OnRecord, forget, forget_list, missed_by_copies, told_again
@@ -332,7 +332,7 @@ class Healing:
         """The children that take no part."""
         return [number for number in range(len(self.afr.children)) if number not in self.members]
 
-    async def inspect(self) -> None:
+    async def inspect(self, *settled: Kind) -> None:
         """Ask all children that are up for their copies. NotNow: a child is away, or has failed, that may know
         better.
 
@@ -340,6 +340,8 @@ class Healing:
         locked, and one that goes is still in what was decided before. CameOrWent: there is such a child.
 
         Damaged: only a damaged copy may know better.
+
+        Afrs below first heal the `settled` kinds of change if their outcome is unknown there.
         """
         self.members = sorted(self.afr.copies.up)
         if not self.some_copies:
@@ -350,12 +352,16 @@ class Healing:
                 kept_out = any(self.afr.copies.name_of(child) in self.afr.kept_out for child in self.away)
                 raise NotNow(f"{self.names(self.away)} must {'take part' if kept_out else 'be up'} first")
             self._require_all_copies_below()
-        outcomes = await look(self.afr, self.call, self.loc, {"list-xattr": 1})
+        outcomes = await look(
+            self.afr, self.call, self.loc, {"list-xattr": 1, **(settling(*settled) if settled else {})}
+        )
         if not self.some_copies:
             self._leave_out_damaged(outcomes)
         for number, outcome in outcomes.items():
             if outcome.error is not None and outcome.errno not in ABSENT and not self.some_copies:
-                raise NotNow(f"{self.name(number)}: {outcome.error.strerror}")
+                unsettled = settled and outcome.errno == errno.EBUSY
+                why = "its replicas must be healed first" if unsettled else outcome.error.strerror
+                raise NotNow(f"{self.name(number)}: {why}")
         if self.some_copies and self._locked_on is not None:
             outcomes = {number: outcome for number, outcome in outcomes.items() if number in self._locked_on}
         self.know(outcomes)
@@ -432,20 +438,6 @@ class Healing:
         why = conflict([copy.iatt for copy in self.found.values()])
         if why:
             raise self.conflict(why)
-
-    async def require_one_mind_below(self, kind: Kind) -> None:
-        """Have afrs below heal the object first, if the outcome of a change is unknown there. Such an afr shows the
-        word of one copy. If that were taken for good here, and the afr below decided otherwise later, the children here
-        would differ without a mark. NotNow: an afr below cannot heal it."""
-        for node in self.afr.afrs_below:
-            if await self._outcome_unknown_at(node, kind):
-                await node.heal(self.gfid)
-                if await self._outcome_unknown_at(node, kind):
-                    raise NotNow(f"the copies of {node.name} must be healed first")
-
-    async def _outcome_unknown_at(self, node: ReplicaSet, kind: Kind) -> bool:
-        copies = copies_of(node.copies.keys, await look(node, self.call, self.loc))
-        return any(any(about(copy.record.dirty, kind)) for copy in copies.values())
 
     def marked(self, kind: Kind) -> bool:
         """Does a copy bear a mark about this kind of change, for one of the children that take part? While a suspect is

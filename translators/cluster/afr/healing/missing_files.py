@@ -108,7 +108,7 @@ class MissingFiles(Batch):
         return {(self._missing[gfid].place.name, child) for gfid, child in made}
 
     def _ask_for_all(self, file: SmallFile, to: Answers[Any]) -> None:
-        asking = self.call.with_xdata({"list-xattr": 1, CONTENT_KEY: BYTES_MAX, **self.afr.copies.keys.asked})
+        asking = self.call.with_xdata({CONTENT_KEY: BYTES_MAX, **self._questions})
         to.wind(self._nodes(file.locked_on), Translator.lookup, asking, file.healing.loc)
 
     def _is_simple(self, file: SmallFile) -> bool:

@@ -68,8 +68,7 @@ async def _heal(healing: Healing, found: Callable[[Gfid], None]) -> Result:
         if not healing.marked(kind) and (not compared or await seem_alike(healing, kind)):
             continue
         async with healing.holding(kind):
-            await healing.require_one_mind_below(kind)  # before the inspection, as it may change the copies
-            await healing.inspect()
+            await healing.inspect(kind)
             healing.require_all()
             if not compared and not healing.marked(kind):
                 continue  # it was the mark of a client that was at work, and has let go for this heal
@@ -98,8 +97,7 @@ async def _compare_after_heal(healing: Healing, found: Callable[[Gfid], None]) -
     healing.require_all()
     if not healing.marked(Kind.DATA) and not await seem_alike(healing, Kind.DATA):
         async with healing.holding(Kind.DATA):
-            await healing.require_one_mind_below(Kind.DATA)
-            await healing.inspect()
+            await healing.inspect(Kind.DATA)
             healing.require_all()
             await heal_data(healing, found)
 

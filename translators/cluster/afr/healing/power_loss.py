@@ -32,8 +32,11 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph.keys import SUSPECT_KEY
+from volgraph.translators.cluster.synced_root import synced
+from volgraph.translators.storage.heal_index import ID_SUFFIX
 
 from ..changelog import Kind, Record, about, packed
+from ..children.suspects import UNRECONCILED
 from ..reads.inspecting import ABSENT
 from ..reads.listing import list_directory
 from ..replica_set import ReplicaSet
@@ -72,11 +75,26 @@ async def after_full_heal(afr: ReplicaSet) -> None:
     suspects.refilled |= suspects.children if all_suspect else suspects.children & suspects.being_refilled
     if suspects.decisive and afr.below_another:
         return
+    if suspects.decisive and suspects.refilled:
+        await _stay_suspect_to_mirror_above(afr)
     for child in sorted(suspects.refilled):
         try:
             await _trust(afr, child)
         except OSError as error:
             log.warning("%s: %s stays suspect: %s", afr.name, copies.children[child].name, error)
+
+
+async def _stay_suspect_to_mirror_above(afr: ReplicaSet) -> None:
+    """Set `Keys.lost_power` on all roots if they have the id of another mirror, which may use this one over a server.
+
+    If no such mirror exists any more, the key has no effect. Raises the error of a child that cannot store it.
+    """
+    keys, call = afr.copies.keys, afr.copies.own_call()
+    for child in afr.children:
+        root = await child.lookup(call.with_xdata({"list-xattr": 1}), ROOT_LOC)
+        if any(name.endswith(ID_SUFFIX) for name in own_xattrs(keys, root.xdata or {})):
+            await child.setxattr(call, ROOT_LOC, {keys.lost_power: b"1"})
+            await synced(child)
 
 
 async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
@@ -94,6 +112,9 @@ async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, b
         raise fail(errno.EIO, f"{afr.name}: some of what was lost is not healed yet")
     for child in sorted(suspects.children):
         await _trust(afr, child)
+    for outcome in await afr.laggards.fan_out(Translator.removexattr, call, ROOT_LOC, afr.copies.keys.lost_power):
+        if outcome.error is not None and outcome.errno != errno.ENODATA:
+            raise outcome.error
     return Acknowledged()
 
 
@@ -123,6 +144,9 @@ async def _heal_below(afr: ReplicaSet) -> None:
     for node in afr.afrs_below:
         if not (await node.heal(full=True)).clean:
             raise fail(errno.EBUSY, f"{node.name} is not healed yet")
+    for child in afr.children:  # an afr behind a server heals itself
+        if ((await child.lookup(afr.copies.own_call(), ROOT_LOC)).xdata or {}).get(SUSPECT_KEY) == UNRECONCILED:
+            raise fail(errno.EBUSY, f"{child.name} is not healed yet")
 
 
 async def _compare_and_mark(afr: ReplicaSet, gfid: Gfid) -> list[Iatt]:

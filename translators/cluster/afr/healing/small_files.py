@@ -38,7 +38,7 @@ from volgraph.graph.missed import EVERY_COPY, MISSED_KEY, Missed, copy_tag, ours
 from volgraph.graph.stamps import stamped
 from volgraph.translators.cluster.synced_root import NEVER_SYNCED
 
-from ..changelog import ZEROS, Kind, packed, taken_back, unpacked
+from ..changelog import ZEROS, Kind, packed, settling, taken_back, unpacked
 from ..locks.child_locks import InodeLock
 from ..locks.held import given
 from ..on_record import NO_RECORD, is_as_left
@@ -190,9 +190,14 @@ class Batch:
     def _nodes(self, children: Collection[int]) -> list[Translator]:
         return [self.afr.children[child] for child in sorted(children)]
 
+    @property
+    def _questions(self) -> dict[str, int]:
+        """The xdata of the lookup that inspects a locked file."""
+        return {"list-xattr": 1, **self.afr.copies.keys.asked, **settling(Kind.DATA, Kind.METADATA)}
+
     async def _inspected(self, files: Sequence[SmallFile]) -> list[SmallFile]:
         """Those of the files that are simple cases, with their `need`."""
-        asked = {"list-xattr": 1, **self.afr.copies.keys.asked}
+        asked = self._questions
         asking = self.call.with_xdata(asked)
         asking_for_bytes = self.call.with_xdata({CONTENT_KEY: BYTES_MAX, **asked})
 

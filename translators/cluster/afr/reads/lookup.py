@@ -10,6 +10,7 @@ import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Fd, Gfid, Loc, LookedUp, Outcome, Xdata, fail
 from volgraph.graph.errors import DAMAGED, CopiesDiffer
+from volgraph.graph.keys import SETTLE_KEY
 from volgraph.graph.lazy_attrs import frozen
 from volgraph.graph.ways import Way
 
@@ -77,6 +78,8 @@ async def lookup(
     asked = call.xdata
     if asked and "gfid-req" in asked:
         asked = {key: value for key, value in asked.items() if key != "gfid-req"}
+    if call.pid < 0 and loc.gfid == ROOT_GFID:
+        asked = {**(asked or {}), afr.copies.keys.lost_power: 1}
     outcomes = await look(afr, call, loc, asked, way)
     answer = usual_answer(afr, loc, generation, moment, outcomes, voters)
     if answer is not None:
@@ -92,6 +95,32 @@ async def lookup(
         await afr.healer.settle_half_made((loc.parent,))
         return await lookup(afr, call, loc, settled=True, way=way)
     return await _by_votes(afr, call, loc, asked, told, voters, settled, may_wait)
+
+
+async def lookup_settled(afr: ReplicaSet, call: Call, loc: Loc) -> LookedUp:
+    """Look an object up for a healer above, after healing any change of unknown outcome (see `SETTLE_KEY`).
+
+    A lookup shows one replica. If the healer above relied on that one and this afr later chose another, the subtrees
+    would differ without a pending counter. Raises EBUSY if the outcome cannot be settled now.
+    """
+    bits = call.asked(SETTLE_KEY)
+    kinds = [kind for kind in Kind if call.pid < 0 and isinstance(bits, int) and bits >> kind & 1]
+    await afr.transactions.close(loc.gfid)
+    reply = await lookup(afr, call, loc)
+    gfid = reply.iatt.gfid
+    if not await _has_unknown_outcome(afr, gfid, kinds):
+        return reply
+    await afr.healer.heal_now(gfid)
+    if await _has_unknown_outcome(afr, gfid, kinds):
+        raise fail(errno.EBUSY, f"the replicas of {afr.name} must be healed first")
+    return await lookup(afr, call, loc)
+
+
+async def _has_unknown_outcome(afr: ReplicaSet, gfid: Gfid, kinds: Collection[Kind]) -> bool:
+    if afr.copies.known_readable(gfid):  # the last lookup saw no dirty flag
+        return False
+    found = await inspect(afr, afr.copies.own_call(), gfid)
+    return any(copy.record.dirty[kind] for copy in found.good.values() for kind in kinds)
 
 
 async def _by_votes(
@@ -297,5 +326,5 @@ def _absent(afr: ReplicaSet, votes: dict[int, Outcome[LookedUp]]) -> OSError:
 def _answer(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]], good: Collection[int], gfid: Gfid) -> LookedUp:
     """The reply of the copy that is read, without the keys that concern only this afr."""
     reply = outcomes[afr.choice.of(good, gfid)].reply
-    xdata = without_own(afr.copies.keys, reply.xdata)
-    return LookedUp(reply.iatt, reply.postparent, afr.suspects.shown(xdata) if gfid == ROOT_GFID else xdata)
+    xdata = afr.suspects.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
+    return LookedUp(reply.iatt, reply.postparent, without_own(afr.copies.keys, xdata))

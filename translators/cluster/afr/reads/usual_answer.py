@@ -52,8 +52,8 @@ def usual_answer(
         return None
     copies.inodes[gfid].learn_that_all_are_good(generation, moment, good)
     answer = outcomes[afr.choice.of(good, gfid)].reply
-    xdata = without_own(copies.keys, answer.xdata)
-    return LookedUp(answer.iatt, answer.postparent, afr.suspects.shown(xdata) if gfid == ROOT_GFID else xdata)
+    xdata = afr.suspects.shown(answer.xdata) if gfid == ROOT_GFID else answer.xdata
+    return LookedUp(answer.iatt, answer.postparent, without_own(copies.keys, xdata))
 
 
 def usual_absence(outcomes: Mapping[int, Outcome[LookedUp]], voters: Collection[int]) -> OSError | None:
