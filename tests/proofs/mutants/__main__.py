@@ -30,6 +30,7 @@ from tests.proofs.mutants.locks import LOCKS
 from tests.proofs.mutants.power import POWER
 from tests.proofs.mutants.reading import READING
 from tests.proofs.mutants.stand_ins import STAND_INS
+from tests.proofs.mutants.trees import TREES
 
 __all__ = ["MUTANTS", "Hunted", "Mutant", "hunt", "majority", "mirror"]
 
@@ -48,6 +49,7 @@ MUTANTS = tuple(
             *BY_HAND_MUTANTS,
             *EDITS,
             *STAND_INS,
+            *TREES,
         ),
         key=lambda mutant: mutant.id,
     )

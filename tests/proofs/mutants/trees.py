@@ -1,0 +1,151 @@
+"""Planted bugs in tiered trees and in the use of stamps. Each is hunted by the regression test of its rule."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any
+from unittest import mock
+
+from tests.proofs.mutants.hunts import Hunt, Mutant
+from tests.translators.cluster import test_afr_stamps as stamps
+from tests.translators.cluster import test_afr_trees as trees
+from volgraph.graph import Fd, Outcome, Translator
+from volgraph.translators.cluster.afr import afr, on_record, verdict
+from volgraph.translators.cluster.afr.assembly import Assembly
+from volgraph.translators.cluster.afr.changes import counters, names
+from volgraph.translators.cluster.afr.healing import contents, power_loss
+from volgraph.translators.cluster.afr.reads import lookup
+from volgraph.translators.cluster.afr.reads.indices import JoinedIndices
+
+Plant = Callable[[], AbstractContextManager[object]]
+
+
+def by_test(invariant: str, test: Callable[..., None], *args: Any) -> Hunt:
+    def hunt() -> str:
+        try:
+            test(*args)
+        except (AssertionError, OSError, ExceptionGroup) as error:
+            return f"{invariant}: {test.__name__} fails with {type(error).__name__}"
+        return ""
+
+    return hunt
+
+
+def replacing(owner: object, name: str, new: object) -> Plant:
+    return partial(mock.patch.object, owner, name, new)
+
+
+async def do_nothing(*_: object) -> None:
+    pass
+
+
+def release_immediately(self: Assembly, fd: Fd, _: object) -> None:
+    Translator.release(self, fd)
+    self.files.released(fd)
+
+
+def stamp_never_counts(*_: object) -> bool:
+    return False
+
+
+def any_stamp_counts(drift: object, *facts: Any) -> bool:
+    return verdict.stamp_rules_out_edit(b"no" if drift else None, *facts)
+
+
+def stamp_counts_after_a_rollback(drift: object, *facts: Any) -> bool:
+    return verdict.stamp_rules_out_edit(drift, *facts[:-1], False)
+
+
+async def first_success_counts(mirror: Any, call: Any, target: Any, values: Any) -> Any:
+    outcomes: list[Outcome[Any]] = await counters.fan_out(
+        mirror.children, counters._fop(target), call, target, counters.ADD, values
+    )
+    return next(each.reply for each in outcomes if each.ok)
+
+
+async def open_empty_index(self: JoinedIndices, fd: Fd, _: object) -> None:
+    fd.slots[self] = []
+
+
+TREES = (
+    Mutant(
+        "L65",
+        "an fd is released before the unlock that goes through it",
+        replacing(Assembly, "_release_after", release_immediately),
+        by_test("I22", trees.test_a_release_does_not_overtake_an_unlock_on_an_older_server),
+    ),
+    Mutant(
+        "L66",
+        "an inner mirror replaces the caller's expectation with its own",
+        replacing(names, "expected_by", lambda _: None),
+        by_test("I06", trees.test_a_subtree_that_missed_a_replacement_does_not_move_the_old_file),
+    ),
+    Mutant(
+        "L67",
+        "a write that a server executed late is taken for an out-of-band edit",
+        replacing(on_record, "stamp_rules_out_edit", stamp_never_counts),
+        by_test("I06", stamps.test_a_server_that_was_slow_once_brings_nothing_back, 1, stamps.remove),
+    ),
+    Mutant(
+        "L68",
+        "a stamp that reports drift counts as proof, too",
+        replacing(on_record, "stamp_rules_out_edit", any_stamp_counts),
+        by_test("I06", stamps.test_an_edit_on_an_offline_replica_survives_the_removal),
+    ),
+    Mutant(
+        "L69",
+        "the journal of a rolled-back brick overwrites a later stamped write",
+        replacing(on_record, "stamp_rules_out_edit", stamp_counts_after_a_rollback),
+        by_test("I06", stamps.test_a_stamped_write_that_is_newer_than_its_accuser_is_kept),
+    ),
+    Mutant(
+        "L70",
+        "an inner mirror returns the drift of one replica",
+        replacing(afr, "with_agreed_drift", lambda xdata, _: xdata),
+        by_test("I06", stamps.test_an_inner_mirror_vouches_only_if_all_its_replicas_do, "n01"),
+    ),
+    Mutant(
+        "L71",
+        "a replica that misses a dirty flag from above is not blamed",
+        replacing(counters, "_change_flags", first_success_counts),
+        by_test("I06", trees.test_a_replica_that_misses_a_change_of_a_flag_is_healed, 1),
+    ),
+    Mutant(
+        "L72",
+        "a lookup returns the dirty flag of one replica",
+        replacing(lookup, "highest", lambda _: {}),
+        by_test("I07", trees.test_a_surplus_flag_on_one_replica_is_shown_and_can_be_removed, 0),
+    ),
+    Mutant(
+        "L73",
+        "a served mirror shows an empty heal index",
+        replacing(JoinedIndices, "open", open_empty_index),
+        by_test("I07", trees.test_a_heal_finds_missed_writes_through_the_index_of_a_served_mirror),
+    ),
+    Mutant(
+        "L74",
+        "a mirror heals from an inner mirror that has an unknown outcome",
+        replacing(afr, "lookup_settled", lookup.lookup),
+        by_test("I06", trees.test_an_inner_mirror_settles_an_unknown_outcome_before_the_mirror_above_heals, "n00"),
+    ),
+    Mutant(
+        "L75",
+        "a served mirror forgets its power loss before the mirror above has healed it",
+        replacing(power_loss, "_stay_suspect_to_mirror_above", do_nothing),
+        by_test("I06", trees.test_what_a_served_mirror_lost_with_its_power_is_healed_from_above, ["n0"]),
+    ),
+    Mutant(
+        "L76",
+        "suspect subtrees are compared before their own replicas are equal",
+        replacing(power_loss, "UNRECONCILED", None),
+        by_test("I06", trees.test_served_mirrors_that_all_lost_power_are_compared_only_after_each_has_healed_itself),
+    ),
+    Mutant(
+        "L77",
+        "a split-brain below loses the generation numbers of the mirror above",
+        replacing(contents, "keep_keys_from_above", do_nothing),
+        by_test("I07", trees.test_a_pair_whose_replicas_were_each_used_alone_does_not_look_restored, True, 0),
+    ),
+)
