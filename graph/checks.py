@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from volgraph.volspec import Problem, SpecError
 
@@ -42,6 +42,27 @@ def problems_of(node: Translator, known: Mapping[Translator, Capabilities]) -> I
             )
 
 
+def shared_volumes(nodes: Sequence[Translator]) -> Iterator[tuple[Translator, Translator, str, str]]:
+    """Find volumes that two `exclusive` nodes share. `nodes` come children first, as a graph has them.
+
+    Yield the parent that adds the second owner, the shared volume, a message and a hint. Volumes below a shared one
+    are not reported again.
+    """
+    owners: dict[Translator, Translator] = {}  # the nearest exclusive node above each node
+    for parent in reversed(nodes):
+        owner = parent if parent.exclusive else owners.get(parent)
+        if owner is None:
+            continue
+        for child in parent.below:
+            first = owners.setdefault(child, owner)
+            if first is not owner:
+                one, other = sorted((first.name, owner.name))
+                message = (
+                    f"'{child.name}' is below both '{one}' and '{other}', which would overwrite each other's state"
+                )
+                yield parent, child, message, f"give '{owner.name}' a volume of its own in place of '{child.name}'"
+
+
 def children_allowed(cls: type[Translator]) -> str:
     """How many children a type takes, in words."""
     low, high = cls.children_allowed
@@ -71,5 +92,6 @@ def check(graph: Graph) -> None:
             message = f"{node.type_name} does not take {len(node.children)} children"
             found.append((node, message, f"it takes {children_allowed(type(node))}"))
         found += [(node, message, hint) for _, message, hint in problems_of(node, known)]
+    found += [(parent, message, hint) for parent, _, message, hint in shared_volumes(graph.nodes)]
     if found:
         raise SpecError(Problem(message, "<python>", None, node.name, hint) for node, message, hint in found)

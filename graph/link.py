@@ -9,7 +9,7 @@ from volgraph.volspec import Option, Problem, Spec, SpecError, Volume, Word
 from volgraph.volspec.errors import PROBLEMS_MAX
 
 from . import options
-from .checks import Capabilities, capabilities, children_allowed, problems_of
+from .checks import Capabilities, capabilities, children_allowed, problems_of, shared_volumes
 from .graph import Graph, children_first
 from .lazy_attrs import define, field
 from .registry import KEEPERS_OF_DATA, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
@@ -42,6 +42,8 @@ def link(
         close = options.nearest(chosen, list(spec.volumes))
         hint = f"did you mean '{close}'?" if close else f"it has: {', '.join(list(spec.volumes)[:20])}"
         linker.problems.append(Problem(f"no volume '{chosen}' in this spec", spec.filename, None, None, hint, None))
+    elif chosen in linker.nodes:
+        linker.check_sharing(linker.nodes[chosen])
     if linker.problems:
         raise SpecError(sorted(linker.problems, key=_position))
     graph = Graph(linker.nodes[chosen], seams or Seams())
@@ -89,6 +91,13 @@ class _Linker:
                 self._problem(volume, volume.name, f"there are more errors; the first {PROBLEMS_MAX} are shown", None)
                 return
             self._volume(volume)
+
+    def check_sharing(self, top: Translator) -> None:
+        """Only the volumes below `top` count: a spec may describe alternatives over the same bricks."""
+        for parent, child, message, hint in shared_volumes(children_first(top)):
+            volume = self.spec.volumes[parent.name]
+            word = next((each for each in volume.subvolumes if each.text == child.name), volume.name)
+            self._problem(volume, word, message, hint)
 
     def _volume(self, volume: Volume) -> None:
         """Make the node of one volume, or note why it cannot be made.

@@ -112,6 +112,9 @@ class Translator(Fops):
     """Capabilities of the children that this node does not pass on."""
     needs: ClassVar[frozenset[Capability]] = frozenset()
     """Capabilities that every child must have. A graph where one lacks them is refused."""
+    exclusive: ClassVar[bool] = False
+    """True if the node keeps state on the volumes below it that a second such node would contradict, as a mirror does.
+    A graph in which two of them share a volume is refused, unless one uses it only through the other."""
     leaf_capabilities: ClassVar[frozenset[Capability]] = frozenset()
     """Capabilities of a node without children."""
     ignored_options: ClassVar[frozenset[str]] = frozenset()

@@ -132,6 +132,7 @@ class AfrSettings(Translator):
     )
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
+    exclusive: ClassVar[bool] = True
     needs: ClassVar[frozenset[Capability]] = frozenset(
         (Capability.PARTIAL_WRITES, Capability.XATTRS, Capability.XATTROP, Capability.LOCKS)
     )
