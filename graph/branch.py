@@ -39,6 +39,10 @@ class Branch:
     def patient(self) -> bool:
         return self.whole.patient
 
+    @property
+    def serves(self) -> bool:
+        return self.whole.serves
+
     def node_changed(self) -> None:
         self.whole.node_changed()
 

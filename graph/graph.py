@@ -58,6 +58,21 @@ def own_nodes(top: Translator) -> list[Translator]:
     return [node for node in nodes if node not in theirs]
 
 
+def exported_volume(top: Translator) -> Translator:
+    """Return the volume that applications use: `top` without the servers that only export it.
+
+    An export that is part of another export does not count, such as a brick that is served beside its mirror. A server
+    with several independent exports is returned itself.
+    """
+    while top.listens:
+        parts = {node for child in top.children for node in children_first(child) if node is not child}
+        whole = [child for child in top.children if child not in parts]
+        if len(whole) != 1:
+            break
+        top = whole[0]
+    return top
+
+
 def copies_below(node: Translator) -> list[Translator]:
     """The nodes below the lowest clusters: each holds one copy, or one part, of the volume."""
     parts = [part for below in node.below for part in copies_below(below)]
@@ -137,6 +152,8 @@ class Graph:
     """The program ends as soon as its one command is done."""
     patient: bool = field(default=False, init=False)
     """The program has said how long it waits, and has not heard from all yet: servers may still start."""
+    serves: bool = field(default=True, init=False)
+    """False: nodes that `listen` bind no port. The process only uses the volume, and a server may run beside it."""
     spec: Spec | None = field(default=None, init=False)
     """What another process needs to open the same volume. None: the graph has classes that only this program knows."""
     _started: list[Translator] = field(factory=list, init=False)

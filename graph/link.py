@@ -10,7 +10,7 @@ from volgraph.volspec.errors import PROBLEMS_MAX
 
 from . import options
 from .checks import Capabilities, capabilities, children_allowed, problems_of, shared_volumes
-from .graph import Graph, children_first
+from .graph import Graph, children_first, exported_volume
 from .lazy_attrs import define, field
 from .registry import KEEPERS_OF_DATA, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
 from .seams import Seams
@@ -27,11 +27,15 @@ def link(
     types: Mapping[str, type[Translator]] | None = None,
     top: str | None = None,
     seams: Seams | None = None,
+    *,
+    serve: bool = True,
 ) -> Graph:
     """Build the graph of a spec. Nothing is started, and no disk is touched.
 
     `types`: classes of your own by type name; they come before the installed ones. `top`: the volume to use as the top,
     if not the last of the spec. SpecError lists every problem with its position.
+
+    `serve=False`: the graph binds no port, and its top is the volume that a server at the top would export.
     """
     if not isinstance(spec, Spec):
         raise TypeError(f"link takes what `parse` or `load` has read, not {spec!r:.80}")
@@ -46,7 +50,8 @@ def link(
         linker.check_sharing(linker.nodes[chosen])
     if linker.problems:
         raise SpecError(sorted(linker.problems, key=_position))
-    graph = Graph(linker.nodes[chosen], seams or Seams())
+    graph = Graph(linker.nodes[chosen] if serve else exported_volume(linker.nodes[chosen]), seams or Seams())
+    graph.serves = serve
     fetched = {each.name for node in graph.nodes if node.exchanges_child for each in children_first(node)}
     graph.warnings = [text for name, text in linker.without_effect if name not in fetched] + linker.warnings
     graph.spec = None if types else spec

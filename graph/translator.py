@@ -58,6 +58,8 @@ class GraphServices(Protocol):
     def brief(self) -> bool: ...
     @property
     def patient(self) -> bool: ...
+    @property
+    def serves(self) -> bool: ...
 
     def node_changed(self) -> None:
         """Wake all that wait in `next_change`: the state of a node, or of something below it, has changed."""
@@ -193,7 +195,8 @@ class Translator(Fops):
 
     @property
     def may_start(self) -> bool:
-        """True while the node is down only because no server runs at its address. A `patient` graph waits for it."""
+        """True while the node is down because no server runs at its address, or the volume there is not up yet. A
+        `patient` graph waits for it."""
         return False
 
     @property
@@ -266,6 +269,12 @@ class Translator(Fops):
         else:
             for node in self.below:
                 node.notify(attrs.evolve(event, source=self))
+
+    @property
+    def exported_by(self) -> Translator | None:
+        """The server above this node, if the node is part of an exported volume."""
+        above = (parent if parent.listens else parent.exported_by for parent in self.parents)
+        return next((server for server in above if server is not None), None)
 
     @property
     def served_volume(self) -> tuple[str, str] | None:

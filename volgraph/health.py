@@ -7,6 +7,7 @@ the volume does, and names the spec as its own user has typed it.
 from __future__ import annotations
 
 import math
+import re
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from time import localtime, strftime, time
@@ -224,7 +225,7 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
                 helps = {"suspect": [verify], FULL: room, READ_ONLY: list(_makes_writable(node))}
                 yield found(words, warning, *helps.get(warning, ()))
         if node.behind is not None:
-            yield from _at_server(node.name, node.behind, spec)
+            yield from _at_server(node, node.behind, spec)
 
 
 def _most_of(node: NodeStatus, count: Callable[[NodeStatus], int]) -> int:
@@ -233,11 +234,47 @@ def _most_of(node: NodeStatus, count: Callable[[NodeStatus], int]) -> int:
     return max(count(node), sum(_most_of(child, count) for child in node.children))
 
 
-def _at_server(client: str, served: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
-    """What is not well there, is mended there: no command that names the spec of this client would help. But other
-    versions of files are files, and can be removed from here."""
-    for each in _findings(served, spec):
-        yield each if each.verdict == "healthy" else Finding(each.verdict, f"{each.words}, at the server of {client}")
+def _at_server(client: NodeStatus, served: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
+    """Report the findings of a served volume, each command with the machine to run it on.
+
+    Heals and changes of files go through this client's spec, so that the mirrors above see them. Decisions about the
+    replicas behind a server need that server's spec. The commands for a plain brick come from the mirror above it.
+    """
+    there = spec_at_server(served)
+    anywhere = [("status",), ("heal",), ("heal", "--verify"), ("heal", "--versions")]
+    from_here = {there.command(*words): spec.command(*words) for words in anywhere}
+    from_here[_makes_room(there).line] = _makes_room(spec).line
+    has_cluster = any(len(node.children) > 1 for node in with_served(served))
+
+    def placed(command: NextCommand) -> NextCommand:
+        if command.host:
+            return command
+        if command.line in from_here:
+            return NextCommand(from_here[command.line], command.purpose)
+        return on_server(client, command)
+
+    for each in _findings(served, there):
+        words = each.words if each.verdict == "healthy" else f"{each.words}, at the server of {client.name}"
+        yield Finding(each.verdict, words, tuple(map(placed, each.commands)) if has_cluster else ())
+
+
+def spec_at_server(served: NodeStatus) -> SpecWords:
+    """Return how a command on the server names this volume. Older servers do not report their spec, and their commands
+    need `--top`."""
+    return SpecWords(served.spec[0], served.spec[1:]) if served.spec else SpecWords("SPEC", ("--top", served.name))
+
+
+def on_server(client: NodeStatus, command: NextCommand) -> NextCommand:
+    """Return the command, marked to be run on the machine that `client` is connected to."""
+    host = re.sub(r":[0-9]+$", "", client.server) or f"the server of {client.name}"
+    unnamed = "; SPEC is the server's own spec" if command.line.endswith(" SPEC") else ""
+    return NextCommand(command.line, f"on {host}: {command.purpose}{unnamed}", host)
+
+
+def commands_for_servers(tree: NodeStatus, spec: SpecWords) -> list[NextCommand]:
+    """Return the next steps for the replicas behind servers that have to be run on other machines."""
+    found = [each for node in nodes_of(tree) if node.behind for each in _at_server(node, node.behind, spec)]
+    return list(dict.fromkeys(command for each in found for command in each.commands if command.host))
 
 
 def _why_down(nodes: Sequence[NodeStatus]) -> str:

@@ -189,8 +189,10 @@ def graph_of(
     types: Types | None = None,
     dialect: Dialect = "modern",
     seams: Seams | None = None,
+    *,
+    serve: bool = True,
 ) -> Graph:
-    """The linked graph, not started. SpecError lists all problems."""
+    """The linked graph, not started. SpecError lists all problems. `serve`: see `link`."""
     if isinstance(source, Translator):
         if top is not None or params:
             raise TypeError("top and params belong to a spec; a translator made in Python is its own top")
@@ -207,7 +209,7 @@ def graph_of(
                 source = load(os.fsdecode(source), params=params, dialect=dialect)
         except SpecError as error:
             raise all_that_is_wrong(error, types) from None
-    return link(source, types=types, top=top, seams=seams)
+    return link(source, types=types, top=top, seams=seams, serve=serve)
 
 
 async def warn_of_missing_copies(graph: Graph) -> None:

@@ -63,6 +63,7 @@ class NodeStatus:
     - `versions`: how many other versions of files a mirror has kept beside them, until a person removes these.
     - `behind`: for a client, the volume at the server, if that told it.
     - `server`: for a client, the server in use, as HOST:PORT. `standbys`: the other entries of its `remote-host`.
+    - `spec`: for a volume behind a server, the path of its spec on that machine, then the options that read it.
     """
 
     name: str
@@ -94,6 +95,7 @@ class NodeStatus:
     behind: NodeStatus | None = None
     server: str = ""
     standbys: tuple[str, ...] = ()
+    spec: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         """Short, as people see it in a notebook: `<mirror up: a up, b down>`."""

@@ -27,6 +27,7 @@ def _parts_of(node: NodeStatus) -> dict[str, Any]:
         "health": list(node.health),
         "damaged": list(node.damaged),
         "standbys": list(node.standbys),
+        "spec": list(node.spec),
         "children": [node_as_json(child) for child in node.children],
         "behind": None if node.behind is None else node_as_json(node.behind),
         "progress": None if node.progress is None else attrs.asdict(node.progress),
@@ -68,6 +69,7 @@ def node_from_json(told: object) -> NodeStatus:
         behind=None if behind is None else node_from_json(behind),
         server=fields.get("server", str, ""),
         standbys=fields.all("standbys", str),
+        spec=fields.all("spec", str),
     )
 
 

@@ -8,8 +8,11 @@ from collections.abc import Awaitable, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
 
+import attrs
+
 from volgraph.graph import ROOT_GFID, Call, ReadyReply, ReplyFuture, Translator, Xattrs
 from volgraph.graph.disk_clocks import times_below
+from volgraph.graph.graph import exported_volume
 from volgraph.graph.keys import CLIENTS_KEY, CLOCKS_KEY, KNOWING_KEY, NOT_KNOWING_KEY, STATUS_KEY
 
 FRESH_SECONDS = 1.0
@@ -67,4 +70,13 @@ async def _status(volume: Translator) -> bytes:
     from volgraph.probing import asked  # here: few servers are asked
     from volgraph.status_json import node_as_json
 
-    return json.dumps(node_as_json(await asked(volume))).encode()
+    return json.dumps(node_as_json(attrs.evolve(await asked(volume), spec=_spec_words(volume)))).encode()
+
+
+def _spec_words(volume: Translator) -> tuple[str, ...]:
+    """Return the words by which a command on this machine opens the volume, or none if it has no spec file."""
+    server = volume.exported_by
+    words: tuple[str, ...] = getattr(server, "spec_words", ())
+    if server is None or not words or exported_volume(server) is volume:
+        return words
+    return (*words, "--top", volume.name)

@@ -166,6 +166,9 @@ class Server(Translator):
     )
 
     process_uuid: str = attrs.field(init=False, default="")
+    spec_words: tuple[str, ...] = attrs.field(init=False, default=())
+    """The path of the spec and the options that read it, if `volgraph serve` runs this server. Clients put them into
+    the commands that they suggest for this machine."""
     _rules: Rules = attrs.field(init=False)
     _listener: Listener | None = attrs.field(init=False, default=None)
     _sessions: dict[Session, None] = attrs.field(init=False, factory=dict)
@@ -239,6 +242,8 @@ class Server(Translator):
 
     async def start(self) -> None:
         self.process_uuid = self.seams.new_gfid().text
+        if not self.graph.serves:
+            return
         try:
             self._listener = await self._listen()
         except OSError as error:

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from volgraph.graph import State
+from volgraph.graph.graph import exported_volume
 
 from ..advice import advice
 from ..caller import what_is_down
@@ -17,7 +18,7 @@ from ..probing import asked
 from ..status_json import node_as_json
 from ..volume import Volume
 from .asking import Progress
-from .description import described, volume_of
+from .description import described
 from .report_json import moved_as_json, report_as_json
 
 if TYPE_CHECKING:
@@ -27,14 +28,14 @@ PROGRESS_SECONDS = 0.5
 
 
 async def _volume(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
-    return described(volume_of(volume.graph.top))
+    return described(exported_volume(volume.graph.top))
 
 
 async def _status(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
     """Of the part that the program has opened; of the servers above the volume, too, if it has opened all of it."""
     top = volume.graph.top
     part = arguments["volume"]
-    return node_as_json(await asked(top if part == volume_of(top).name else volume.graph.node(part)))
+    return node_as_json(await asked(top if part == exported_volume(top).name else volume.graph.node(part)))
 
 
 async def _pending(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:

@@ -12,13 +12,14 @@ import attrs
 
 from volgraph.graph import Event, Graph, ParentUp, fail
 from volgraph.graph.disk import Disk
+from volgraph.graph.graph import exported_volume
 from volgraph.translators.protocol.calls import Calls
 from volgraph.translators.protocol.client import Client
 
 from ..overlaps import bricks_of
 from ..shell_words import spec_words
 from .asking import Progress, ask, connect_to_door
-from .description import Description, described, difference, volume_of
+from .description import Description, described, difference
 from .door import waits_for_server
 from .owners_process import why_silent
 
@@ -47,7 +48,7 @@ class Attached(Client):
     @classmethod
     def of(cls, graph: Graph, pid: str) -> Attached:
         """A client of the volume that process `pid` has, and that this graph would have been."""
-        top = volume_of(graph.top)
+        top = exported_volume(graph.top)
         node = cls(
             "owner",
             remote_host=f"pid-{pid}",

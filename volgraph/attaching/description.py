@@ -24,15 +24,6 @@ OF_THE_CLUSTER = frozenset(("bricks",))
 """Options that follow a GlusterFS cluster when it changes, as the nodes below do."""
 
 
-def volume_of(top: Translator) -> Translator:
-    """What applications use of a graph: not the servers at its top, which only hand it on."""
-    from volgraph.translators.protocol.server import Server
-
-    while isinstance(top, Server) and len(top.children) == 1:
-        top = top.child
-    return top
-
-
 def described(top: Translator) -> Description:
     return [_node(node) for node in own_nodes(top)]
 

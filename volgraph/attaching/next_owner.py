@@ -16,12 +16,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from volgraph.graph import Graph
+from volgraph.graph.graph import exported_volume
 from volgraph.graph.lazy_attrs import frozen
 from volgraph.translators.storage.posix.owner import FOLDER
 from volgraph.volspec import Spec
 
 from ..overlaps import bricks_of
-from .description import volume_of
 from .door import waits_for_server
 
 log = logging.getLogger("volgraph")
@@ -44,7 +44,7 @@ class Successor:
         if graph.spec is None:
             return None
         safe = [directory for directory in bricks_of(graph).values() if not waits_for_server(directory)]
-        return cls(graph.spec, volume_of(graph.top).name, safe)
+        return cls(graph.spec, exported_volume(graph.top).name, safe)
 
     def start(self) -> bool:
         """Start the process, unless there is one. If the disks are taken by then, it ends by itself. True: there was

@@ -15,6 +15,7 @@ import attrs
 
 from volgraph.graph import Event, Graph, Translator, children_first, fail
 from volgraph.graph.errors import errno_of
+from volgraph.graph.graph import exported_volume
 from volgraph.graph.network import Connection
 from volgraph.translators.features.read_only import ReadOnly
 from volgraph.translators.protocol.server import Server
@@ -27,7 +28,6 @@ from volgraph.translators.storage.posix import Posix
 from ..volume import Volume
 from .answers import QUESTIONS
 from .asking import ASK, PART, PART_BYTES, PROGRAM, PROGRESS
-from .description import volume_of
 
 log = logging.getLogger("volgraph")
 
@@ -103,7 +103,7 @@ class DoorServer(Server):
 
     @classmethod
     def above(cls, graph: Graph) -> DoorServer:
-        server = cls("door", [volume_of(graph.top)])
+        server = cls("door", [exported_volume(graph.top)])
         graph.put_above(server)
         server.process_uuid = graph.seams.new_gfid().text
         server.start_daemons()

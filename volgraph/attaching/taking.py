@@ -12,6 +12,7 @@ from weakref import WeakSet
 import anyio
 
 from volgraph.graph import Graph
+from volgraph.graph.graph import exported_volume
 from volgraph.translators.storage.posix.owner import Taken
 
 from ..overlaps import bricks_of, overlaps
@@ -144,7 +145,7 @@ async def attach(graph: Graph, busy: Taken, seconds: float) -> Graph | None:
     if busy.record.get("door") != "1":
         return None
     from .asking import NO_DOOR, ask
-    from .description import described, difference, volume_of
+    from .description import described, difference
     from .outliving import Outliving
 
     try:
@@ -158,7 +159,7 @@ async def attach(graph: Graph, busy: Taken, seconds: float) -> Graph | None:
         if error.errno in (*NO_DOOR, errno.ENOTCONN):
             return None
         raise
-    if what := difference(described(volume_of(graph.top)), there):
+    if what := difference(described(exported_volume(graph.top)), there):
         raise _refusal(busy, f"its spec is another one: {what}. Open it with the same spec, or let that program end")
     warn_of_uncompared(graph.nodes)
     return Outliving.instead_of(graph, busy.record.get("pid", "0"))
@@ -184,12 +185,12 @@ def refuse_own(graph: Graph, busy: Taken) -> None:
 def _what_helps(graph: Graph) -> str:
     """Volumes of one process share their disks if they have the same spec, and if `connect_sync` or fsspec opened
     them. So one of the two is missing."""
-    from .description import described, difference, volume_of
+    from .description import described, difference
 
     bricks = set(map(os.path.realpath, bricks_of(graph).values()))
     for other in list(_owning):
         if bricks & set(map(os.path.realpath, bricks_of(other).values())):
-            here, there = volume_of(graph.top), volume_of(other.top)
+            here, there = exported_volume(graph.top), exported_volume(other.top)
             what = difference(described(here), described(there))
             if not what and here.name != there.name:
                 what = f"there {here.name} is a part of {there.name}"

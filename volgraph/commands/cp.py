@@ -38,7 +38,7 @@ from .new_mirror import warn_if_new
 from .one_copy import OneCopy, marks_of_parts
 from .running import run
 from .screen import complain, progress
-from .specs import linked, volumes
+from .specs import linked, one_volume, volumes
 
 
 def register(commands: Any) -> None:
@@ -135,7 +135,7 @@ async def _require_copy(args: argparse.Namespace, source: VolumePath | str, targ
             f"{target}: with --copy the volume itself is not open: copy to a local path first, then from there to the"
             " volume"
         )
-    graph = await linked(args, source.spec)
+    graph = one_volume(await linked(args, source.spec), source.spec)
     if all(node.name != args.copy for node in graph.nodes):
         known = ", ".join(children_of_mirrors(graph)) or "none"
         raise Usage(

@@ -57,7 +57,7 @@ async def check(args: argparse.Namespace) -> int:
     status = 0
     for spec in args.specs:
         try:
-            graph = await linked(args, spec)
+            graph = await linked(args, spec, serve=True)
         except SpecError as error:
             print(error, file=sys.stderr)
             status = 1
@@ -100,7 +100,7 @@ async def show(args: argparse.Namespace) -> int:
         if any("password" in option for volume in spec.volumes.values() for option in volume.option_map):
             print(f"{args.spec}: warning: {HAS_PASSWORD}", file=sys.stderr)
         return 0
-    top = (await linked(args, args.spec)).top
+    top = (await linked(args, args.spec, serve=True)).top
     match args.format:
         case "tree":
             print(render.tree(top, strokes=strokes()))

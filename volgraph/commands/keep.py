@@ -90,6 +90,8 @@ async def keep(args: argparse.Namespace) -> int:
 
     graph = from_stdin(args) if args.spec == "-" else await linked(args, args.spec)
     with logging_to_stderr(), anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+        if args.until_idle is None and _describes_server(graph):
+            log.warning("keep exports nothing: to serve %s as well, run volgraph serve instead", args.spec)
         if args.until_idle is None and not await _has_turn(args, graph, signals):
             return 0
         async with keeping(args, graph), anyio.create_task_group() as ends:
@@ -104,6 +106,10 @@ async def keep(args: argparse.Namespace) -> int:
             async for _ in signals:
                 ends.cancel_scope.cancel()
     return 0
+
+
+def _describes_server(graph: Graph) -> bool:
+    return graph.spec is not None and any(each.type.text == "protocol/server" for each in graph.spec.volumes.values())
 
 
 async def _has_turn(args: argparse.Namespace, graph: Graph, signals: AsyncIterator[signal.Signals]) -> bool:

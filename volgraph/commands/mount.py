@@ -73,10 +73,10 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
     from ..opening import volume_on
     from ..shell_words import SpecWords
     from .new_mirror import warn_if_new
-    from .specs import linked
+    from .specs import linked, one_volume
 
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
-    graph = await linked(args, args.spec)
+    graph = one_volume(await linked(args, args.spec), args.spec)
     usable(graph, args.directory)  # says at once what is wrong, and not after a long wait
     source = args.spec if args.spec.startswith(SCHEME) else os.path.abspath(args.spec)
     how = {"cache": args.cache, "read_only": args.read_only, "allow_other": args.allow_other}

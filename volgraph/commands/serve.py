@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import argparse
 import logging
+import os
 import signal
+import textwrap
 from typing import Any
 
 import anyio
 
 from volgraph.graph import Graph
 
-from .arguments import Usage, add_command, add_spec_options
+from .arguments import Usage, add_command, add_spec_options, spec_options_of
 from .keep import add_keeping_options, keeping
 from .running import run
 from .specs import linked
 
 log = logging.getLogger("volgraph")
+
+WARNING_CHARS_MAX = 250
 
 
 def register(commands: Any) -> None:
@@ -37,17 +41,21 @@ async def serve(args: argparse.Namespace) -> int:
 
     from ..keeping.events import logging_to_stderr
 
-    graph = await linked(args, args.spec)
+    graph = await linked(args, args.spec, serve=True)
     servers = graph.find(Server)
     if not servers:
         raise Usage(
             f"{args.spec}: nothing to serve: add a volume of type protocol/server above {graph.top.name}, or name one"
             " with --top"
         )
+    if os.path.isfile(args.spec):
+        args.spec = os.path.abspath(args.spec)  # commands in the log must work from any directory
+        for server in servers:
+            server.spec_words = (args.spec, *_public_options(args))
     with logging_to_stderr(), anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with keeping(args, graph):
             for warning in unsaid_warnings(graph):  # not before an error that is about something else
-                log.warning("%s", warning)
+                log.warning("%s", _abridged(warning))
             for server in servers:
                 exports = ", ".join(child.name for child in server.children)
                 # The line and its end in one write: else the lines of servers that share an output would mix.
@@ -55,6 +63,19 @@ async def serve(args: argparse.Namespace) -> int:
             async for _ in signals:
                 break
     return 0
+
+
+def _public_options(args: argparse.Namespace) -> list[str]:
+    """Return the options that read the spec, without the values of --set: these may be passwords."""
+    hidden = {pair: f"{pair.partition('=')[0]}=VALUE" for pair in args.params}
+    return [hidden.get(word, word) for word in spec_options_of(args)]
+
+
+def _abridged(warning: str) -> str:
+    """A server logs its warnings at every start, so a long explanation is left to `volgraph check`."""
+    if len(warning) <= WARNING_CHARS_MAX:
+        return warning
+    return textwrap.shorten(warning, WARNING_CHARS_MAX // 2, placeholder=" ...") + " (see volgraph check)"
 
 
 def unsaid_warnings(graph: Graph) -> list[str]:

@@ -65,11 +65,11 @@ async def read(args: argparse.Namespace, spec: str) -> Spec:
     return load(spec, params=params(args), dialect=args.dialect)
 
 
-async def linked(args: argparse.Namespace, spec: str) -> Graph:
-    """The graph of a spec, not started."""
+async def linked(args: argparse.Namespace, spec: str, serve: bool = False) -> Graph:
+    """The graph of a spec, not started. Unless `serve`, it binds no port and its top is the exported volume."""
     source = await read(args, spec) if spec.startswith(SCHEME) else spec
     try:
-        graph = graph_of(source, args.top, params(args), plugins(args), args.dialect)
+        graph = graph_of(source, args.top, params(args), plugins(args), args.dialect, serve=serve)
     except IsADirectoryError as error:
         from ..mounting.mount_points import TYPE, mounted_at, real_path
 
@@ -92,13 +92,21 @@ def from_stdin(args: argparse.Namespace) -> Graph:
     except SpecError as error:
         raise all_that_is_wrong(error, types) from None
     spec.folder = os.getcwd()
-    return graph_of(spec, args.top, types=types)
+    return graph_of(spec, args.top, types=types, serve=False)
+
+
+def one_volume(graph: Graph, spec: str) -> Graph:
+    """Return the graph, or raise `Usage` if its top is a server with several independent exports."""
+    if graph.top.listens:
+        names = ", ".join(child.name for child in graph.top.children)
+        raise Usage(f"{spec}: {graph.top.name} exports several volumes: name one with --top: {names}")
+    return graph
 
 
 @asynccontextmanager
 async def opened(args: argparse.Namespace, spec: str) -> AsyncIterator[Volume]:
     """The volume of a spec. Its errors name `SPEC:/path`."""
-    async with volume_on(await linked(args, spec), args.wait, spec, brief=True) as volume:
+    async with volume_on(one_volume(await linked(args, spec), spec), args.wait, spec, brief=True) as volume:
         yield volume
 
 

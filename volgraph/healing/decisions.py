@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from volgraph.graph import Graph, State, children_first
 
-from ..attaching import owner_of
+from ..attaching import owner_of, state_of
 from .mirrored_pools import drop_old_blame
 from .remaining import Remaining, remaining
 
@@ -83,6 +83,7 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
     if not above and not unifies:
         of_mirrors, of_unifies = children_of_mirrors(graph), children_of_unifies(graph)
         cluster = "cluster/unify" if of_unifies and not of_mirrors else "cluster/afr"
+        await _refuse_if_behind_server(graph, name, "--accept")
         raise unknown("child", name, {*of_mirrors, *of_unifies}, cluster)
     for afr in () if anyway else above:
         await _require_no_older_copies(graph, afr, name)
@@ -180,6 +181,7 @@ async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
     disks = {unify: await unify.known_disks() for unify in graph.find(Unify) if unify.namespace.state is State.UP}
     if not afrs and not any(name in names for names in disks.values()):
         known = {copy for afr in graph.find(Afr) for copy in afr.copies.names}
+        await _refuse_if_behind_server(graph, name, "--forget")
         raise unknown("copy", name, known.union(*disks.values()))
     left = Remaining()
     if unifies := _missing_the_disk(graph, name):
@@ -197,6 +199,23 @@ async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
     for afr in afrs:
         await afr.take_out(name)
     return left
+
+
+async def _refuse_if_behind_server(graph: Graph, name: str, option: str) -> None:
+    """Raise EINVAL, with the command to run instead, if `name` is a replica behind a server."""
+    from ..health import nodes_of, on_server, spec_at_server, with_served
+    from ..next_command import NextCommand
+
+    steps = []
+    for client in with_served(await state_of(graph)):
+        served = client.behind
+        for cluster in nodes_of(served) if served else ():
+            if served and len(cluster.children) > 1 and any(child.name == name for child in cluster.children):
+                line = spec_at_server(served).command("heal", option, name)
+                steps.append(on_server(client, NextCommand(line, f"for {name} of {cluster.name}")))
+    if steps:
+        commands = "; or ".join(f"{step.line} ({step.purpose})" for step in steps)
+        raise OSError(errno.EINVAL, f"'{name}' is behind a server, and only its spec can decide that. Run: {commands}")
 
 
 def children_of_mirrors(graph: Graph) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -52,7 +53,8 @@ def _tell_kept_out(afr: Afr, copy: str, spec: SpecWords) -> None:
     reason = afr.kept_out[copy]
     commands = list(commands_in(reason, [copy], spec))
     facts = {"mirror": afr.name, "copy": copy, "reason": reason, "command": commands[0].line if commands else ""}
-    what_to_type = f". To type next: {commands[0].line} ({commands[0].purpose})" if commands else ""
+    where = "" if afr.exported_by is None else f", on {os.uname().nodename}"
+    what_to_type = f". To type next{where}: {commands[0].line} ({commands[0].purpose})" if commands else ""
     tell(logging.WARNING, f"{afr.name} keeps {copy} out: {reason}{what_to_type}", "kept-out", **facts)
 
 
