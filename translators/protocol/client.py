@@ -117,11 +117,6 @@ def _found_no_server(error: Exception) -> bool:
     return isinstance(error, ConnectionError | TimeoutError) or getattr(error, "errno", None) in NO_WAY_THERE
 
 
-def _is_exported(node: Translator) -> bool:
-    """True if the node is part of an inner server of a tree."""
-    return any(parent.listens or _is_exported(parent) for parent in node.parents)
-
-
 @attrs.define(eq=False, repr=False)
 class Client(Translator):
     """A volume that another process serves, over the GlusterFS 4.x protocol.
@@ -230,6 +225,8 @@ class Client(Translator):
     """The server has answered the last time, and has not let this client in."""
     _absent: bool = attrs.field(init=False, default=False)
     """The last time no server ran there."""
+    _not_up_there: bool = attrs.field(init=False, default=False)
+    """The server has admitted this client, and the volume there is not up: its own servers may have yet to start."""
     _correction: str = attrs.field(init=False, default="")
     """What a person corrects in the spec before the server lets this client in."""
     _tried: Calls | None = attrs.field(init=False, default=None)
@@ -319,7 +316,7 @@ class Client(Translator):
         refused_pause = 0.0
         while True:
             pause = self.reconnect_interval
-            self._correction = ""
+            self._correction, self._not_up_there = "", False
             try:
                 reason, refused_pause = await self._connect_once(), 0.0
             except Refused as error:
@@ -476,7 +473,7 @@ class Client(Translator):
             "client-version": "volgraph",
             handshake.LATER_CLIENT_KEY: "1",
         }
-        if self.ping_timeout and _is_exported(self):
+        if self.ping_timeout and self.exported_by is not None:
             options[handshake.LEASE_KEY] = str(math.ceil(self.ping_timeout))
         if self.username is not None:
             options["username"] = self.username
@@ -584,6 +581,7 @@ class Client(Translator):
         coming up, the parents hear nothing: opening the graph then waits for it."""
         if not self._reopened:
             return
+        self._not_up_there = self._remote_state is not State.UP
         if self._remote_state is State.UNKNOWN:
             self.down_reason = f"{self.server}: {self.remote_subvolume} is coming up there"
         elif self._remote_state is State.DOWN and self.standbys and self._attached is not None:
@@ -600,7 +598,7 @@ class Client(Translator):
         self._ready = None
         current = self._candidates[0]
         current.failure = f"{self.server if self.remote_subvolume in reason else self._place}: {reason}"
-        current.may_start = self._absent and not self._hangs
+        current.may_start = self._not_up_there or (self._absent and not self._hangs)
         reason = "; ".join(sorted(each.failure for each in self._candidates if each.failure))
         if self.state is State.DOWN or (self.state is State.UNKNOWN and 0 < self._attempts < self._first_attempts):
             self.down_reason = reason
