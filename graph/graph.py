@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import errno
 from collections.abc import Iterator
 from contextlib import suppress
@@ -296,7 +297,8 @@ class Graph:
         """Wake all that wait in `next_change`: the state of a node, or of something below it, has changed."""
         if self.top.state is not State.UNKNOWN:
             self._top_spoke.resolve(None)
-        watchers, self._watchers = self._watchers, []
+        watchers = self._watchers.copy()
+        self._watchers.clear()  # in place: subgraphs share the list
         for watcher in watchers:
             watcher.resolve(None)
 
@@ -306,6 +308,12 @@ class Graph:
         node._graph = self
         self.top.parents.append(node)
         self._started.append(node)
+
+    def subgraph(self, top: Translator) -> Graph:
+        """Return a view of this running graph with another top. The view is not entered or stopped itself."""
+        view = copy.copy(self)
+        view.top, view.nodes = top, children_first(top)
+        return view
 
     def find(self, kind: type[T]) -> list[T]:
         """Every node of a class, children first: `graph.find(Afr)`."""

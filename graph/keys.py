@@ -12,6 +12,10 @@ STATUS_KEY = "volgraph.status"
 """An extended attribute of the root, which a server answers itself: the state of each node of the volume that it
 serves, as JSON."""
 
+HEAL_KEY = "volgraph.heal"
+"""An extended attribute of the root, which a server answers itself: reading it, with a request under the same key in
+the xdata, heals the served volume and returns the report. See `volgraph.healing.subtrees`."""
+
 CLIENTS_KEY = "volgraph.clients"
 """An extended attribute of the root, which a server answers itself: how many other clients are attached to the volume,
 as digits."""

@@ -138,6 +138,12 @@ def with_served(tree: NodeStatus) -> list[NodeStatus]:
     return found
 
 
+def is_tiered(tree: NodeStatus) -> bool:
+    """True if a child of a mirror is a mirror too, in this process or behind a server."""
+    children = [child for node in nodes_of(tree) if node.is_mirror for child in node.children]
+    return any((child.behind or child).is_mirror for child in children)
+
+
 def progress_of(tree: NodeStatus) -> HealProgress | None:
     """Of all heals that are at work now."""
     at_work = [node.progress for node in with_served(tree) if node.progress is not None]

@@ -84,7 +84,7 @@ async def _ask_leaf(leaf: Translator) -> Probe:
     reply = await leaf.lookup(Call(), ROOT_LOC)
     latency = max(0, clock.time_ns() - began) / 1e9
     suspect = bool((reply.xdata or {}).get(SUSPECT_KEY))
-    behind = await _behind(leaf) if getattr(leaf, "chains", False) else None
+    behind = await status_behind(leaf) if getattr(leaf, "chains", False) else None
     try:
         space = await leaf.statfs(Call(), ROOT_LOC)
     except OSError:
@@ -92,7 +92,7 @@ async def _ask_leaf(leaf: Translator) -> Probe:
     return Probe(latency, suspect, space.blocks * space.frsize, space.room, behind)
 
 
-async def _behind(client: Translator) -> NodeStatus | None:
+async def status_behind(client: Translator) -> NodeStatus | None:
     """How the volume at the server is. None: the server does not tell, as GlusterFS does not, or it makes no sense."""
     with suppress(OSError, ValueError, RecursionError):
         values: Mapping[str, bytes] = (await client.getxattr(Call(), ROOT_LOC, STATUS_KEY)).values

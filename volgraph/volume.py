@@ -132,6 +132,8 @@ class Volume(VolumeFiles):
     ) -> HealReport:
         """Heal what is marked at or below `path`, in every afr of the graph. Returns when nothing more can be healed.
 
+        Mirrors behind servers are healed too. A replica there that is offline or quarantined is reported as pending.
+
         `verify` (or `full`): compare everything, bytes too, not only what is marked.
 
         `resolve`: the version that counts in each conflict: `source=CHILD`, `newest`, `largest` or `majority`; a tie is

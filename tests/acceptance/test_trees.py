@@ -119,6 +119,11 @@ def test_the_suggested_command_fills_a_new_leaf_beside_the_inner_server(site: Si
     assert status == 1
     assert f"Run: {command} (on 127.0.0.1: for one of east)" in output
 
+    status, output = site.run("heal", "--verify", "top.vol")
+    assert status == 1
+    assert f"behind east at 127.0.0.1:{site.servers['east'].port}: one of east is quarantined" in output
+    assert command in output
+
     log = (site.folder / "east.log").read_text()
     assert f"To type next, on {socket.gethostname()}: volgraph heal --accept one" in log
     assert "2 copies is enough to go on" in log
@@ -127,6 +132,9 @@ def test_the_suggested_command_fills_a_new_leaf_beside_the_inner_server(site: Si
     status, output = site.run(*shlex.split(line, comments=True)[1:], cwd=site.folder / "two")
     assert status == 0, output
     assert (site.folder / "one/folder").is_dir()
+    deadline = time.monotonic() + 60  # the running server admits the leaf at its next check
+    while (healed := site.run("heal", "top.vol"))[0]:
+        assert time.monotonic() < deadline, healed
 
 
 def test_commands_use_the_export_of_a_spec_without_binding_its_port(site: Site) -> None:
@@ -149,3 +157,16 @@ def test_commands_use_the_export_of_a_spec_without_binding_its_port(site: Site) 
     site.serve("part", mirror + server_of("a", "mirror"))
     assert site.run("mkdir", "part.vol:/second") == (0, "")
     assert sorted(path.name for path in (site.folder / "b").glob("[a-z]*")) == ["first", "second"]
+
+
+def test_heal_fails_while_an_inner_server_is_offline(site: Site) -> None:
+    for name in ("east", "west"):
+        bricks = "".join(volume(name + side, "storage/memory") for side in "01")
+        site.serve(name, bricks + volume(name, "cluster/afr", f"{name}0 {name}1") + server_of(name))
+    clients = "".join(remote(name, site.servers[name], name) for name in ("east", "west"))
+    (site.folder / "top.vol").write_text(clients + volume("top", "cluster/afr", "east west"))
+    assert site.run("heal", "top.vol")[0] == 0
+    site.servers["west"].kill()
+    status, output = site.run("heal", "top.vol")
+    assert status == 1
+    assert "away         copy west" in output

@@ -188,7 +188,7 @@ async def test_a_client_sees_the_copies_behind_its_server(anyio_backend: str) ->
     assert [copy.name for copy in well.tree.behind.children] == ["a", "b"]
     assert health.sentence.startswith("degraded: copy b is away since ")
     assert health.sentence.endswith(", at the server of far")
-    assert health.commands == ()
+    assert [command.line for command in health.commands] == ["volgraph heal m.vol"]
     assert [line.split(" (")[0] for line in "\n".join(lines_of(health, Strokes())).splitlines()[2:7]] == [
         *("far", "└── mirror", "    ├── a", "    │   └── a-disk", "    └── b")
     ]

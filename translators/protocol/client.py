@@ -637,6 +637,11 @@ class Client(Translator):
         return self._ready is not None and self._ready.limits.refuses_others
 
     @property
+    def server_heals(self) -> bool | None:
+        """Whether there is anything behind the server to heal on request. None: an older volgraph, which cannot."""
+        return self._ready is not None and self._ready.limits.known and self._ready.limits.heals
+
+    @property
     def takes_glances(self) -> bool:
         return self._ready is not None and self._ready.limits.glances
 

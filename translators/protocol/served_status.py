@@ -12,8 +12,8 @@ import attrs
 
 from volgraph.graph import ROOT_GFID, Call, ReadyReply, ReplyFuture, Translator, Xattrs
 from volgraph.graph.disk_clocks import times_below
-from volgraph.graph.graph import exported_volume
-from volgraph.graph.keys import CLIENTS_KEY, CLOCKS_KEY, KNOWING_KEY, NOT_KNOWING_KEY, STATUS_KEY
+from volgraph.graph.graph import children_first, exported_volume
+from volgraph.graph.keys import CLIENTS_KEY, CLOCKS_KEY, HEAL_KEY, KNOWING_KEY, NOT_KNOWING_KEY, STATUS_KEY
 
 FRESH_SECONDS = 1.0
 """To ask all nodes costs something. So one answer serves all clients that ask within this time."""
@@ -36,9 +36,24 @@ def tell_status(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitabl
         if str(args[1]).startswith(question):
             copies = set(args[1].removeprefix(question).split(" "))
             return ReadyReply(Xattrs({args[1]: b"%d" % count(attached[volume], call.client, copies)}))
+    if args[1] == HEAL_KEY and heals_on_request(volume):
+        return _heal(volume, call)
     if args[1] == CLOCKS_KEY:
         return _tell_time(volume)
     return _tell(volume) if args[1] == STATUS_KEY else None
+
+
+def heals_on_request(volume: Translator) -> bool:
+    """True if the volume contains a mirror, or a client that may lead to one."""
+    return any(node.exclusive or node.remote for node in children_first(volume))
+
+
+async def _heal(volume: Translator, call: Call) -> Xattrs:
+    from volgraph.healing.subtrees import serve_heal  # imported late: few servers are asked
+
+    reply = await serve_heal(volume, call)
+    _told.pop(volume, None)  # the cached status is out of date
+    return reply
 
 
 def _not_knowing(clients: dict[str, set[str]], client: str, copies: set[str]) -> int:

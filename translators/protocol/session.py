@@ -29,6 +29,7 @@ from volgraph.graph.seams import Seams, monotonic_here
 from volgraph.graph.tasks import Tasks
 
 from .served_fds import FDS_MAX
+from .served_status import heals_on_request
 from .serving import OUTSTANDING_MAX, Serving
 from .told_changes import ToldChanges
 from .wire import dicts, handshake, rpc
@@ -275,6 +276,7 @@ class Session:
             flush_only_unlocks=volume.flush_only_unlocks,
             refuses_others=volume.refuses_others,
             free_paths=self.serving.answers_glances,
+            heals=heals_on_request(volume),
         )
         answer = {
             "ERROR": "Success",

@@ -20,7 +20,7 @@ from volgraph.graph import Graph, State
 from volgraph.volspec.errors import printable
 
 from ..advice import advice
-from ..attaching import owner_of
+from ..attaching import owner_of, state_of
 from ..healing import (
     OldNames,
     accept,
@@ -34,7 +34,7 @@ from ..healing import (
 )
 from ..healing.decisions import ONLY_FORMER_DISK, TAKES_THE_PLACE
 from ..healing.mirrored_pools import mirrors_pools
-from ..health import missing_children, progress_of
+from ..health import commands_for_servers, is_tiered, missing_children, progress_of
 from ..next_command import commands_in
 from ..opening import entered, not_connected, started, warn_of_missing_copies
 from ..probing import present_state
@@ -63,7 +63,8 @@ ABOUT = (
     "The output has a line for each object. `healed`: all copies are equal now. `pending`: a copy is away; heal again"
     " when it is back. `conflict`: the copies have different versions, and a person has to decide; for each version"
     " there is the command that keeps it. `failed`: an error, which the line names. `away`: a copy, or a part of the"
-    " volume, cannot be reached; the files of a part are not healed. The exit status is 1 if anything is left to do."
+    " volume, cannot be reached; the files of a part are not healed. Mirrors behind servers are healed too."
+    " The exit status is 1 if anything is left to do."
 )
 
 
@@ -223,8 +224,13 @@ async def heal(args: argparse.Namespace) -> int:
             raise
         # While the volume is open: a client of a server is down as soon as it is closed.
         out, advised, away = kept_out(volume.graph), await advice(volume.graph), _away(volume.graph)
-        missing = missing_children(await present_state(volume.graph))
+        tree = await present_state(volume.graph)
+        missing = missing_children(tree)
+        if (missing or not report.clean) and any(node.remote for node in volume.graph.nodes):
+            tree = await state_of(volume.graph)  # with the volumes behind servers
     all_seen = all(parent.is_mirror for parent, _ in missing)  # else no other child has the files of the missing one
+    if missing and is_tiered(tree):  # an offline child may hide a subtree that needs a heal
+        all_seen = False
     status = 0 if report.clean and all_seen and not out and not advised and not is_left(found) else 1
     if args.format == "json":
         print(json.dumps({**report_as_json(report, out, advised, missing), "found": found_as_json(found)}, indent=2))
@@ -239,6 +245,8 @@ async def heal(args: argparse.Namespace) -> int:
         print(printable(line))
     for line in missing_lines(missing, words):
         print(line)
+    for each in commands_for_servers(tree, words):
+        print(printable(f"{'':11}  {each.line}  # {each.purpose}"))
     for line in found_lines(found, words, where.path, limit):
         print(line)
     for line in strange_owners(volume.graph, report):

@@ -1,4 +1,4 @@
-"""Healing every afr of a graph until nothing more can be healed."""
+"""Healing every afr of a graph, and those behind its servers, until nothing more can be healed."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import math
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, TypeAlias
 
 import anyio
@@ -28,9 +29,14 @@ if TYPE_CHECKING:
     from volgraph.translators.cluster.afr.healing.report import HealItem
     from volgraph.translators.cluster.afr.healing.resolving import Policy
 
+    from .subtrees import Subtrees
+
 ROUNDS_MAX = 100
 """To heal one afr may mark something at another afr, so there are several rounds. After this many, the rest is left as
 pending."""
+PASSES_MAX = 3
+"""How often the servers of a tree are asked to heal. A pass is repeated only if the last one healed something."""
+LOOKUPS_AT_ONCE = 64
 
 Progress: TypeAlias = "Callable[[HealReport], object]"
 Goal: TypeAlias = tuple[Gfid | None, bytes]
@@ -44,6 +50,7 @@ async def heal(
     decided: Mapping[str, Policy],
     progress: Progress | None = None,
     rate: float = math.inf,
+    passes: int = PASSES_MAX,
 ) -> HealReport:
     """Heal everything at or below a path. `decided` has the rule of a person for each afr, by the name of the afr.
     `rate`: so many bytes a second are copied and compared at most. An error of `progress` ends the heal. ENOTCONN: the
@@ -60,7 +67,7 @@ async def heal(
             scope.cancel()
 
     with anyio.CancelScope() as scope:
-        report = await _heal(volume, path, verify, decided, progress and tell, rate)
+        report = await _heal(volume, path, verify, decided, progress and tell, rate, passes)
     if failures:
         raise failures.pop()
     return report
@@ -73,11 +80,17 @@ async def _heal(
     decided: Mapping[str, Policy],
     progress: Progress | None,
     rate: float,
+    passes: int,
 ) -> HealReport:
     from volgraph.translators.cluster.afr.healing.report import MOVED_ELSEWHERE
 
+    from .subtrees import Subtrees
+
     await volume._caller.look_for_disks()
-    rounds = Rounds(volume.graph, await _goals(volume, path, bool(decided)), decided, progress, rate)
+    subtrees = Subtrees(volume.graph, os.fsdecode(path), rate, progress, passes)
+    healed_below = await subtrees.heal(verify)
+    rounds = Rounds(volume.graph, await _goals(volume, path, bool(decided)), decided, progress, rate, subtrees)
+    rounds.note_healed(healed_below)
     if decided:
         await rounds.list_conflicts()
     if verify:  # the comparison meets each conflict itself
@@ -98,6 +111,7 @@ async def _heal(
     report.split_brain = [item for item in report.split_brain if not decided or rounds.is_goal(item.gfid)]
     await name_link_files(volume.graph, report)
     await keep_hidden_files(volume.graph, report, path if verify else None)
+    subtrees.add_to(report)
     return report
 
 
@@ -121,6 +135,10 @@ class Rounds:
     decided: Mapping[str, Policy]
     progress: Progress | None
     rate: float
+    subtrees: Subtrees | None = None
+    changed_below: dict[Translator, dict[Gfid, None]] = field(init=False, factory=dict)
+    """By afr, the objects that a mirror below it has healed, in order. Such a heal can change what that child shows,
+    for example by merging in a directory entry, and leaves no pending counter for the afr above."""
     conflicts: dict[str, list[Gfid]] = field(init=False, factory=dict)
     """The objects in conflict, by the name of the afr. A conflict over names or attributes leaves no mark on disk: a
     later round finds it only by comparing these objects again."""
@@ -142,19 +160,28 @@ class Rounds:
         """Hear of every heal. A caller asks for equal copies, and any healer may make them so."""
         from volgraph.translators.cluster.afr import Afr
 
-        def heard(gfid: Gfid | None, compared: bool, report: HealReport) -> None:
+        def heard(afr: Afr, gfid: Gfid | None, compared: bool, report: HealReport) -> None:
             self.others.append(report)
+            self.note_healed({afr: report.healed})
 
-        crawlers = [afr.crawler for afr in self.graph.find(Afr)]
-        for crawler in crawlers:
-            crawler.listeners.append(heard)
+        listeners = {afr.crawler: partial(heard, afr) for afr in self.graph.find(Afr)}
+        for crawler, listener in listeners.items():
+            crawler.listeners.append(listener)
             self.others += crawler.after_accept or ()
             crawler.after_accept = None
         try:
             yield
         finally:
-            for crawler in crawlers:
-                crawler.listeners.remove(heard)
+            for crawler, listener in listeners.items():
+                crawler.listeners.remove(listener)
+
+    def note_healed(self, healed: Mapping[Translator, Sequence[HealItem]]) -> None:
+        """Have every mirror above each node compare the objects that were healed at that node, or behind it."""
+        for node, items in healed.items():
+            for parent in node.parents if items else ():
+                if parent.exclusive:
+                    self.changed_below.setdefault(parent, {}).update(dict.fromkeys(item.gfid for item in items))
+                self.note_healed({parent: items})
 
     def _healed_by_others(self, own: Collection[HealItem]) -> list[HealItem]:
         """What this heal itself has done was heard, too."""
@@ -180,7 +207,7 @@ class Rounds:
     async def run(self, verify: bool) -> HealReport:
         from volgraph.translators.cluster.afr.healing.report import HealReport
 
-        report = HealReport()
+        report, asked_at = HealReport(), 0
         for number in range(ROUNDS_MAX):
             found = HealReport()
             for afr in mirrors_up(self.graph):
@@ -189,8 +216,16 @@ class Rounds:
             _keep_name_changes(report, found)
             report.healed += found.healed
             report.pending, report.split_brain, report.failed = found.pending, found.split_brain, found.failed
-            if not found.healed:
+            if found.healed:
+                continue
+            if self.subtrees is None or not self.subtrees.passes_left:
                 break
+            if len(report.healed) + len(self.subtrees.healed) == asked_at:  # the last pass has changed nothing
+                break
+            asked_at = len(report.healed) + len(self.subtrees.healed)
+            if not (healed_below := await self.subtrees.heal(False)):
+                break
+            self.note_healed(healed_below)
         await self._note_conflicts()
         return report
 
@@ -224,6 +259,7 @@ class Rounds:
             if self.progress is not None and not step.clean:
                 self.progress(HealReport([], step.pending, step.split_brain, step.failed))
 
+        changed = list(self.changed_below.pop(afr, ()))
         for gfid in self.conflicts.get(afr.name, ()):
             note(await afr.heal(gfid, True, policy, self.names.get(gfid, b""), healed, pace))
         for goal, name in self.goals:
@@ -231,7 +267,12 @@ class Rounds:
         for gfid in self.unfinished.get(afr.name, ()):
             if gfid not in left and gfid not in known:
                 note(await afr.heal(gfid, True, None, b"", healed, pace))
-        if compare or afr.name in self.unfinished:
+        if compare and None in self.names:
+            changed = []
+        for gfid in await _possibly_unequal(afr, changed):
+            if gfid not in left and gfid not in known:
+                note(await afr.heal(gfid, True, None, b"", healed, pace))
+        if compare or changed or afr.name in self.unfinished:
             self.unfinished[afr.name] = sorted(left)
         self.conflicts[afr.name] = [gfid for gfid in known if policy is None or self.is_goal(gfid)]
 
@@ -245,6 +286,25 @@ class Rounds:
         if only:
             item.conflicts = tuple(conflict for conflict in item.conflicts if conflict.name == only)
         return bool(item.conflicts or not only)
+
+
+async def _possibly_unequal(afr: Afr, gfids: Sequence[Gfid]) -> list[Gfid]:
+    """Drop the files whose size, mtime, mode and owner agree on all replicas: a comparison would read them in full."""
+    children, equal = afr.copies.children_up(), set[Gfid]()
+    if len(children) < 2:
+        return []
+
+    async def look(gfid: Gfid) -> None:
+        outcomes = await fan_out(children, Translator.lookup, Call(pid=-1), Loc(gfid))
+        files = [each.value.iatt for each in outcomes if each.value is not None and not each.value.iatt.is_dir]
+        if len(files) == len(children) and len({(f.size, f.mtime_ns, f.mode, f.uid, f.gid) for f in files}) == 1:
+            equal.add(gfid)
+
+    for start in range(0, len(gfids), LOOKUPS_AT_ONCE):
+        async with anyio.create_task_group() as tasks:
+            for gfid in gfids[start : start + LOOKUPS_AT_ONCE]:
+                tasks.start_soon(look, gfid)
+    return [gfid for gfid in gfids if gfid not in equal]
 
 
 def _keep_name_changes(before: HealReport, now: HealReport) -> None:

@@ -94,8 +94,9 @@ def test_the_standby_takes_over_an_open_file(fault: Callable[[Site], None]) -> N
                 await anyio.sleep(60)
                 await file.write(b"after")
             await anyio.sleep(30)
+            assert (await vol.heal()).clean
             health = await vol.health()
-            assert (health.tree.pending, health.tree.children[0].state) == (0, "up")
+            assert health.sentence == "healthy"
             assert "up, via second:24007 (standby: first:24007)" in str(Health.from_json(health.as_json()))
             site.network.mend()  # the first server now receives the write that the client gave up on
             await anyio.sleep(30)

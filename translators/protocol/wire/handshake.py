@@ -62,7 +62,7 @@ RECORD_BYTES_KEY, OPEN_FDS_KEY = "volgraph-record-size-max", "volgraph-open-fds-
 CHAIN_KEY, WAYS_KEY, BRIEF_KEY = "volgraph-chain", "volgraph-ways", "volgraph-brief"
 CONTENTS_KEY, GLANCES_KEY = "volgraph-contents", "volgraph-glances"
 FLUSH_KEY, REFUSES_KEY = "volgraph-flush-only-unlocks", "volgraph-refuses-others"
-FREE_KEY = "volgraph-free-paths"
+FREE_KEY, HEALS_KEY = "volgraph-free-paths", "volgraph-heals"
 LATER_CLIENT_KEY = "volgraph-knows-copies"
 """Sent by clients that tell good copies from replaced and half-filled ones, as those of the first release do not."""
 LEASE_KEY = "volgraph-lease"
@@ -182,6 +182,8 @@ class Limits:
     """The server checks the path of a new file (see `graph/free_paths.py`)."""
     first_release: bool = False
     """The server is volgraph's first. It tells no limits, and unlike GlusterFS no `transport-ptr`."""
+    heals: bool | None = None
+    """Whether the volume has mirrors or servers below it that the server heals on request. None: it does not say."""
 
     @property
     def known(self) -> bool:
@@ -200,6 +202,7 @@ class Limits:
             FLUSH_KEY: int(self.flush_only_unlocks),
             REFUSES_KEY: int(self.refuses_others),
             FREE_KEY: int(self.free_paths),
+            **({} if self.heals is None else {HEALS_KEY: int(self.heals)}),
         }
 
     @classmethod
@@ -208,7 +211,9 @@ class Limits:
         extensions = (CHAIN_KEY, WAYS_KEY, BRIEF_KEY, CONTENTS_KEY, GLANCES_KEY, FLUSH_KEY, REFUSES_KEY, FREE_KEY)
         knows = (dicts.old_text(answered, key) == "1" for key in extensions)
         is_ours = "transport-ptr" not in answered and _is_uuid(dicts.old_text(answered, "process-uuid") or "")
-        return attrs.evolve(cls(record_bytes, open_fds, *knows), first_release=is_ours and record_bytes == NO_LIMIT)
+        heals = {"0": False, "1": True}.get(dicts.old_text(answered, HEALS_KEY) or "")
+        limits = cls(record_bytes, open_fds, *knows)
+        return attrs.evolve(limits, first_release=is_ours and record_bytes == NO_LIMIT, heals=heals)
 
 
 def _is_uuid(text: str) -> bool:
