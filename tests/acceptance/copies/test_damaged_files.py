@@ -42,7 +42,7 @@ class DamagedDisk(SickDisk):
         self._damaged.clear()
 
     def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
-        for path, places in zip(args, PLACES, strict=False) if self._damaged else ():
+        for path, places in zip(args, PLACES, strict=False) if self._damaged and name != "pwrite" else ():
             if isinstance(path, bytes | str) and self._leads_to_damage(
                 path, next(filter(None, map(more.get, places)), None)
             ):
