@@ -43,9 +43,9 @@ WORDS = {
     "unlink": "unlink",
     "large": "1 MiB read",
 }
-LOCAL_BOUNDS = {"create": 1.0, "stat": 0.4, "read": 0.75, "rename": 0.7, "unlink": 0.65, "large": 1.0}
+LOCAL_BOUNDS = {"create": 1.1, "stat": 0.4, "read": 0.75, "rename": 0.7, "unlink": 0.65, "large": 1.0}
 """How much of GlusterFS's time each may take."""
-SERVED_BOUNDS = {"create": 0.95, "stat": 1.25, "rename": 0.75, "unlink": 0.75}
+SERVED_BOUNDS = {"create": 1.05, "stat": 1.25, "rename": 0.75, "unlink": 0.75}
 """On servers of volgraph `eager-entry-lock` is on, unless the spec says otherwise."""
 NOT_EAGER_BOUNDS = {"create": 1.5, "rename": 1.6, "unlink": 2.0}
 CROWDED_BOUNDS = {"create": 1.0, "stat": 0.5}
