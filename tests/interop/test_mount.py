@@ -26,6 +26,7 @@ from tests.interop.mounts import (
     served,
     shell,
 )
+from tests.interop.real_gluster import wait_until
 from volgraph.translators.storage import acl
 
 pytestmark = pytest.mark.interop
@@ -132,6 +133,9 @@ def holes(where: Path) -> object:
         os.pwrite(fd, b"a" * 65536, 0)
         os.pwrite(fd, b"b" * 65536, 1 << 20)
         os.ftruncate(fd, 2 << 20)
+    with open(where / "f", "rb", buffering=0) as file:
+        fd = file.fileno()
+        wait_until(lambda: os.lseek(fd, 0, os.SEEK_HOLE) < 2 << 20, "the release of the writer")
         places = [os.lseek(fd, 0, os.SEEK_HOLE), os.lseek(fd, 65536, os.SEEK_DATA)]
         return places, failed(lambda: os.lseek(fd, 3 << 19, os.SEEK_DATA)), os.fstat(fd).st_size
 

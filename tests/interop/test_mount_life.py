@@ -357,6 +357,17 @@ def as_nobody(*words: str | Path, **environment: str) -> subprocess.CompletedPro
     )
 
 
+def test_the_flags_of_an_ordinary_user_are_applied(users_folder: Path) -> None:
+    """An older fusermount3 refuses nosymfollow, which must not prevent the mount."""
+    flags, directory = {"ro", "noexec", "sync", "dirsync", "nosymfollow"}, users_folder / "mnt"
+    done = as_nobody("mount", "--background", "-o", ",".join(flags), users_folder / "mirror.vol", directory)
+    assert done.returncode == 0, done.stderr
+    (line,) = (line for line in Path("/proc/mounts").read_text().splitlines() if f" {directory} " in line)
+    assert as_nobody("unmount", directory).returncode == 0
+    missing = {"nosymfollow"} if "nosymfollow has no effect" in done.stderr else set()
+    assert flags - set(line.split()[3].split(",")) == missing
+
+
 def test_an_ordinary_user_mounts(users_folder: Path) -> None:
     directory = users_folder / "mnt"
     done = as_nobody("mount", "--background", users_folder / "mirror.vol", directory)

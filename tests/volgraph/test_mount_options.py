@@ -4,19 +4,42 @@ import argparse
 
 import pytest
 
-from volgraph.commands.mount_options import mount_options
+from volgraph.commands import mount
+from volgraph.commands.mount_options import apply_options, parse_options
 
 
-def test_own_options_count_and_those_of_others_mean_nothing() -> None:
-    assert mount_options("rw,ro,allow_other,cache=5,wait=60") == {
-        "read_only": True,
-        "allow_other": True,
-        "cache": 5.0,
-        "wait": 60.0,
-        "patient": True,
-    }
+def parsed(*words: str) -> argparse.Namespace:
+    parser = argparse.ArgumentParser()
+    mount.register(parser.add_subparsers())
+    args = parser.parse_args(["mount", *words, "spec", "directory"])
+    apply_options(args)
+    return args
+
+
+def test_repeated_options_accumulate() -> None:
+    args = parsed("-o", "ro,cache=1", "-o", "allow_other,noexec", "-o", "cache=5,wait=60")
+    assert (args.flags, args.allow_other, args.cache, args.wait, args.patient) == ({"ro", "noexec"}, True, 5, 60, True)
+
+
+@pytest.mark.parametrize(("flag", "opposite"), [("ro", "rw"), ("noexec", "exec"), ("sync", "async")])
+def test_the_later_of_two_opposites_wins(flag: str, opposite: str) -> None:
+    assert parsed("-o", f"{opposite},{flag},defaults").flags == {flag}
+    assert parsed("-o", flag, "-o", opposite).flags == set()
+
+
+def test_rw_does_not_undo_read_only() -> None:
+    assert parsed("--read-only", "-o", "rw").read_only
+
+
+def test_options_for_other_programs_are_ignored(capsys: pytest.CaptureFixture[str]) -> None:
     others = "defaults,noauto,nofail,_netdev,user,noatime,comment=x,x-systemd.automount,x-gvfs-show,X-mount.mkdir,"
-    assert mount_options(others) == {}
+    assert (parsed("-o", others).flags, capsys.readouterr().err) == (set(), "")
+
+
+@pytest.mark.parametrize("option", ["suid", "dev", "context=system_u:object_r:tmp_t"])
+def test_an_unsupported_option_is_accepted_with_a_warning(option: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert parsed("-o", option).flags == set()
+    assert f"option {option.partition('=')[0]} is not supported" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -26,9 +49,9 @@ def test_own_options_count_and_those_of_others_mean_nothing() -> None:
         ("allow-other", "no option 'allow-other': did you mean allow_other?"),
         ("nofial", "no option 'nofial': did you mean nofail?"),
         ("RO", "no option 'RO'"),
-        ("read_only", "no option 'read_only': it has ro, allow_other, cache, wait"),
+        ("read_only", "no option 'read_only': it has ro, noexec, .*, cache, wait"),
     ],
 )
 def test_an_unknown_option_is_refused(text: str, told: str) -> None:
     with pytest.raises(argparse.ArgumentTypeError, match=told):
-        mount_options(text)
+        parse_options(text)

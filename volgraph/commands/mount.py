@@ -15,7 +15,7 @@ import anyio
 
 from ..mounting import CACHE_SECONDS
 from .arguments import add_command, add_spec_options, require_spec_first, seconds, spec_options_of
-from .mount_options import mount_options
+from .mount_options import apply_options, parse_options
 from .running import run
 
 STAYS_SECONDS = 0.5
@@ -42,10 +42,11 @@ def register(commands: Any) -> None:
     )
     parser.add_argument(
         "-o",
-        type=mount_options,
-        default={},
+        type=parse_options,
+        action="extend",
+        default=[],
         metavar="OPTIONS",
-        help="the same options as mount(8) writes them: ro,...",
+        help="options as in mount(8), such as ro,noexec,sync; may be repeated",
     )
     add_spec_options(parser)
     parser.set_defaults(run=start)
@@ -53,7 +54,7 @@ def register(commands: Any) -> None:
 
 def start(args: argparse.Namespace) -> int:
     require_spec_first("mount", args.spec, args.directory)
-    vars(args).update(args.o)
+    apply_options(args)
     if not args.background:
         from ..keeping.systemd import ServiceManager
 
@@ -79,7 +80,7 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
     graph = one_volume(await linked(args, args.spec), args.spec)
     usable(graph, args.directory)  # says at once what is wrong, and not after a long wait
     source = args.spec if args.spec.startswith(SCHEME) else os.path.abspath(args.spec)
-    how = {"cache": args.cache, "read_only": args.read_only, "allow_other": args.allow_other}
+    how = {"cache": args.cache, "read_only": args.read_only, "allow_other": args.allow_other, "flags": args.flags}
     with ExitStack() as last:
         async with volume_on(graph, args.wait, args.spec) as volume:
             await warn_if_new(volume.graph, args.spec)

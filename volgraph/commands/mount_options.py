@@ -1,42 +1,60 @@
-"""`volgraph mount -o ro,cache=5`: the options of a mount as mount(8) writes them.
+"""`volgraph mount -o ro,cache=5`: mount options in the syntax of mount(8).
 
-An unknown option is refused: `ro` misspelt would let programs write. Those that mount(8), systemd and fstab have for
-themselves are passed on to every mount program, and mean nothing here.
+Options accumulate over repeated `-o`, and the later of two opposites wins. An unknown option is refused, because a
+misspelt `ro` would allow writes.
 """
 
 from __future__ import annotations
 
 import argparse
+import sys
 
 from .arguments import seconds
 from .parser import close_to
 
-OWN = ("ro", "allow_other", "cache", "wait")
-_OTHERS = """
-    rw defaults auto noauto nofail _netdev _rnetdev user nouser users owner group comment remount silent loud
-    async sync dirsync atime noatime diratime nodiratime relatime norelatime strictatime nostrictatime lazytime
-    nolazytime exec noexec suid nosuid dev nodev iversion noiversion mand nomand nosymfollow helper uhelper
-    context fscontext defcontext rootcontext default_permissions fsname subtype
+OWN = ("ro", "noexec", "sync", "dirsync", "nosymfollow", "allow_other", "cache", "wait")
+OPPOSITES = {"rw": "ro", "exec": "noexec", "async": "sync", "symfollow": "nosymfollow"}
+"""Each option that clears a mount flag, and that flag."""
+UNSUPPORTED = ("suid", "dev", "mand", "context", "fscontext", "defcontext", "rootcontext")
+"""Accepted with a warning."""
+_IGNORED = """
+    defaults auto noauto nofail _netdev _rnetdev user nouser users owner group comment remount silent loud helper
+    uhelper fsname subtype nosuid nodev nomand default_permissions iversion noiversion
+    atime noatime diratime nodiratime relatime norelatime strictatime nostrictatime lazytime nolazytime
 """
-OF_OTHERS = frozenset(_OTHERS.split())
-OF_OTHERS_BEGIN = ("x-", "X-")
-"""As `x-systemd.automount`."""
+IGNORED = frozenset(_IGNORED.split())
+"""Meant for mount(8) or systemd, always in effect, or decided by the file systems of the bricks."""
+IGNORED_PREFIXES = ("x-", "X-")
+"""As in `x-systemd.automount`."""
+KNOWN = IGNORED.union(OWN, OPPOSITES, UNSUPPORTED)
 
 
-def mount_options(text: str) -> dict[str, object]:
-    """The values that `volgraph mount` has for these options. ArgumentTypeError."""
-    found: dict[str, object] = {}
+def parse_options(text: str) -> list[tuple[str, float | None]]:
+    """Parse one `-o` argument into names, each with its seconds if it takes any. Raise ArgumentTypeError."""
+    options = []
     for each in text.split(","):
         name, _, value = each.partition("=")
-        if name == "ro":
-            found["read_only"] = True
-        elif name == "allow_other":
-            found["allow_other"] = True
-        elif name == "cache":
-            found["cache"] = seconds(value)
-        elif name == "wait":
-            found |= {"wait": seconds(value), "patient": True}
-        elif name and name not in OF_OTHERS and not name.startswith(OF_OTHERS_BEGIN):
-            hint = close_to(name.replace("-", "_"), OWN) or close_to(name, OF_OTHERS) or f": it has {', '.join(OWN)}"
+        if name in KNOWN:
+            options.append((name, seconds(value) if name in ("cache", "wait") else None))
+        elif name and not name.startswith(IGNORED_PREFIXES):
+            hint = close_to(name.replace("-", "_"), OWN) or close_to(name, KNOWN) or f": it has {', '.join(OWN)}"
             raise argparse.ArgumentTypeError(f"a mount has no option '{name}'{hint}")
-    return found
+    return options
+
+
+def apply_options(args: argparse.Namespace) -> None:
+    """Apply `args.o` to the other arguments and set `args.flags`. `rw` does not undo `--read-only`."""
+    args.flags = set()
+    for name, value in args.o:
+        if name == "allow_other":
+            args.allow_other = True
+        elif name == "cache":
+            args.cache = value
+        elif name == "wait":
+            args.wait, args.patient = value, True
+        elif name in OWN:
+            args.flags.add(name)
+        elif name in OPPOSITES:
+            args.flags.discard(OPPOSITES[name])
+        elif name in UNSUPPORTED:
+            print(f"warning: mount option {name} is not supported and has no effect", file=sys.stderr)

@@ -12,6 +12,7 @@ from contextlib import nullcontext, suppress
 from volgraph.graph import NOW_NS, ROOT_LOC, Changed, Iatt, NewAttributes, fail
 from volgraph.graph.lazy_attrs import define, field
 from volgraph.translators.storage.acl import ACCESS, DEFAULT
+from volgraph.translators.storage.permission import without_set_id
 
 from ..volume_attributes import BRICKS_KEYS, HIDDEN_KEYS
 from . import health, kernel
@@ -73,14 +74,34 @@ class Attributes:
             mtime_ns=_time(valid & kernel.SET_MTIME, valid & kernel.SET_MTIME_NOW, mtime, mtime_ns),
         )
         if not new.empty:
-            top = self.session.top
-            if node.opened:
-                changed = await top.fsetattr(caller.full, node.opened[-1].fd, new)
-            else:
-                changed = await top.setattr(caller.full, node.loc, new)
-        iatt = changed.post if changed is not None else None
+            changed = await self._set(caller, node, new)
         node.touched()
-        return self.session.attributes(node, iatt or await self._found(caller, node))
+        iatt = (changed.post if changed is not None else None) or await self._found(caller, node)
+        if not valid or (valid & kernel.SET_KILL_SUIDGID and new.mode is None):
+            iatt = await self._clear_set_id(caller, node, iatt)
+        await self.session.sync_inode(node)
+        return self.session.attributes(node, iatt)
+
+    async def _set(self, caller: Caller, node: Node, new: NewAttributes) -> Changed:
+        if node.opened:
+            return await self.session.top.fsetattr(caller.full, node.opened[-1].fd, new)
+        return await self.session.top.setattr(caller.full, node.loc, new)
+
+    async def _clear_set_id(self, caller: Caller, node: Node, iatt: Iatt) -> Iatt:
+        """Clear the set-id bits that the bricks would keep. Return the new attributes.
+
+        The bricks clear them when an ordinary user writes, but see neither chown(-1, -1) nor that root lacks
+        CAP_FSETID. The kernel signals both with an empty SETATTR, or with SET_KILL_SUIDGID. Any user can cause an empty
+        one, so it counts only for those who may chmod the file. One also precedes any write to a file with
+        capabilities, which therefore loses its set-id bits even to a privileged writer.
+        """
+        if not kernel.has_set_id(iatt) or caller.full.uid not in (0, iatt.st.st_uid):
+            return iatt
+        mode = without_set_id(caller.full, iatt.st)
+        if mode == iatt.st.st_mode:
+            return iatt
+        changed = await self._set(caller, node, NewAttributes(mode=mode & 0o7777))
+        return changed.post or await self._found(caller, node)
 
     async def _resized(self, caller: Caller, node: Node, size: int, number: int) -> Changed:
         """By the file that the program has opened for writing, or else by its rights. A file that has no name any more
@@ -140,6 +161,7 @@ class Attributes:
         else:
             await self.session.top.setxattr(caller.brief, node.loc, values, flags)
         node.touched()
+        await self.session.sync_inode(node)
         return b""
 
     async def removexattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
@@ -154,6 +176,7 @@ class Attributes:
             else:
                 await self.session.top.removexattr(call, node.loc, name)
         node.touched()
+        await self.session.sync_inode(node)
         return b""
 
 

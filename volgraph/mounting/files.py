@@ -115,6 +115,7 @@ class Files:
             await top.fallocate(call, fd, mode, offset, length)
         else:
             raise fail(errno.EOPNOTSUPP, f"fallocate with mode {mode}")
+        await self.session.sync_inode(file.node)
         return b""
 
     async def _zero_up_to_the_end(self, caller: Caller, fd: Fd, offset: int, length: int) -> None:
@@ -127,11 +128,21 @@ class Files:
             await top.fallocate(caller.brief, fd, KEEP_SIZE, offset, length)
 
     async def lseek(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        """Find data or a hole. A file that may have dirty pages is reported as all data.
+
+        The kernel writes such pages back before fallocate, copy_file_range, fsync and O_DIRECT, but not before lseek.
+        A hole on the bricks may therefore hold data, which `cp` and `tar -S` would skip.
+        """
         number, offset, whence, _ = kernel.LSEEK.unpack_from(body)
         if whence not in SOUGHT:
             raise fail(errno.EINVAL, f"whence {whence}")
-        fd = self.session.nodes.file(number).fd
-        return kernel.SOUGHT.pack((await self.session.top.seek(caller.brief, fd, offset, SOUGHT[whence])).offset)
+        top, fd = self.session.top, self.session.nodes.file(number).fd
+        if not node.may_have_dirty_pages:
+            return kernel.SOUGHT.pack((await top.seek(caller.brief, fd, offset, SOUGHT[whence])).offset)
+        size = (await top.fstat(caller.full, fd)).iatt.size
+        if offset >= size:
+            raise fail(errno.ENXIO, f"offset {offset}")
+        return kernel.SOUGHT.pack(offset if whence == os.SEEK_DATA else size)
 
     async def copy_file_range(self, caller: Caller, node: Node, body: bytes) -> bytes:
         source, start, _, target, end, length, _ = kernel.COPY_FILE_RANGE.unpack_from(body)
@@ -139,6 +150,7 @@ class Files:
         files[1].node.written = True
         length = min(length, COPIED_AT_ONCE)
         reply = await self.session.top.copy_file_range(caller.brief, files[0].fd, start, files[1].fd, end, length)
+        await self.session.sync_inode(files[1].node)
         return kernel.WRITTEN.pack(reply.count, 0)
 
 

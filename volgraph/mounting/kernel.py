@@ -6,6 +6,7 @@ A request is a header and a body. The answer is a header, and what `entry`, `att
 from __future__ import annotations
 
 import os
+import stat
 from enum import IntEnum
 from struct import Struct
 
@@ -116,8 +117,11 @@ FEATURES = (
 
 
 def init_answer(minor: int, read_ahead: int, offered: int) -> bytes:
-    """The brick takes away the set-id bits of a file that is written to, as it knows the writer. Otherwise the kernel
-    would do it by a request in the writer's name, and only the owner may change a mode."""
+    """Reply to INIT.
+
+    With KILLPRIV the bricks and `Attributes.setattr` clear set-id bits. Without it the kernel would send a chmod in the
+    writer's name, which only the owner may do, and would ask for the file's capabilities before every write.
+    """
     killpriv = HANDLE_KILLPRIV_V2 if offered & HANDLE_KILLPRIV_V2 else HANDLE_KILLPRIV
     features = (FEATURES | killpriv) & offered
     limits = (WAITING_MAX, HOLD_BACK_FROM, WRITE_BYTES_MAX, 1, PAGES_MAX)
@@ -177,6 +181,8 @@ GETATTR_BY_FILE = 1 << 0
 SET_MODE, SET_UID, SET_GID, SET_SIZE, SET_ATIME, SET_MTIME, SET_BY_FILE, SET_ATIME_NOW, SET_MTIME_NOW = (
     1 << bit for bit in range(9)
 )
+SET_KILL_SUIDGID = 1 << 11
+"""Clear the set-id bits: this is a chown, or a truncate by a process without CAP_FSETID."""
 WRITE_FROM_CACHE = 1 << 0
 """The kernel writes pages that were changed through mmap, by any file that is open."""
 RELEASE_FLOCK = 1 << 1
@@ -211,6 +217,11 @@ SECOND = 10**9
 
 
 def _packed(number: int, iatt: Iatt, ctime_ns: int) -> tuple[int, ...]:
+    """Return the fields of `fuse_attr`.
+
+    A non-empty file has at least one block. `tar -S` takes a file without blocks for one hole and never reads it, but
+    its data may be in dirty pages. This cannot depend on open files, as the kernel keeps attributes across an open.
+    """
     st = iatt.st
     atime, atime_ns = divmod(st.st_atime_ns, SECOND)  # seconds are rounded down, also before 1970
     mtime, mtime_ns = divmod(st.st_mtime_ns, SECOND)
@@ -218,7 +229,7 @@ def _packed(number: int, iatt: Iatt, ctime_ns: int) -> tuple[int, ...]:
     return (
         number,
         st.st_size,
-        st.st_blocks,
+        st.st_blocks or int(st.st_size > 0 and stat.S_ISREG(st.st_mode)),
         atime,
         mtime,
         ctime,
@@ -235,8 +246,18 @@ def _packed(number: int, iatt: Iatt, ctime_ns: int) -> tuple[int, ...]:
     )
 
 
+def has_set_id(iatt: Iatt) -> bool:
+    """Whether this is a regular file with a set-user-id or set-group-id bit."""
+    mode = iatt.st.st_mode
+    return bool(mode & (stat.S_ISUID | stat.S_ISGID)) and stat.S_ISREG(mode)
+
+
 class Answers:
-    """Answers with attributes, which the kernel may cache for `seconds`."""
+    """Replies with attributes, which the kernel may cache for `seconds`.
+
+    The attributes of a set-id file are never cached: a write clears those bits on the bricks, and its reply cannot
+    carry the new mode.
+    """
 
     def __init__(self, seconds: float) -> None:
         self._cached = divmod(round(seconds * SECOND), SECOND)
@@ -244,10 +265,12 @@ class Answers:
     def entry(self, number: int, iatt: Iatt, ctime_ns: int) -> bytes:
         """An object that was found or made."""
         seconds, ns = self._cached
-        return ENTRY.pack(number, 0, seconds, seconds, ns, ns, *_packed(number, iatt, ctime_ns))
+        attr_seconds, attr_ns = (0, 0) if has_set_id(iatt) else self._cached
+        return ENTRY.pack(number, 0, seconds, attr_seconds, ns, attr_ns, *_packed(number, iatt, ctime_ns))
 
     def attributes(self, number: int, iatt: Iatt, ctime_ns: int) -> bytes:
-        return ATTRIBUTES.pack(*self._cached, 0, *_packed(number, iatt, ctime_ns))
+        seconds, ns = (0, 0) if has_set_id(iatt) else self._cached
+        return ATTRIBUTES.pack(seconds, ns, 0, *_packed(number, iatt, ctime_ns))
 
 
 NO_ENTRY = bytes(ENTRY.size)

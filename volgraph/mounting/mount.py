@@ -10,7 +10,7 @@ import logging
 import os
 import socket
 import subprocess
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 
 import anyio
@@ -58,18 +58,20 @@ async def mounted(
     cache: float = CACHE_SECONDS,
     read_only: bool = False,
     allow_other: bool = False,
+    flags: Collection[str] = (),
 ) -> AsyncIterator[Mount]:
     """Mount a graph that is open. The directory answers when this is entered.
 
     `source` is the spec, as `df` shows it. `options`: how a command line reads it, such as `--set`. `cache`: for how
     many seconds the kernel may use names and attributes without asking again. `allow_other`: all users may use it, each
-    with their own rights.
+    with their own rights. `flags`: keys of `mount_calls.FLAGS`, such as `noexec`.
     """
     if not cache >= 0:  # also "nan"
         raise OSError(errno.EINVAL, f"cache={cache} is no number of seconds: write 0 or more")
     place = usable(graph, directory)
-    session = Session(graph, min(cache, FOR_EVER), SpecWords(source, options))
-    file = mount(place, source, read_only=read_only, allow_other=allow_other)
+    all_flags = frozenset((*flags, "ro") if read_only else flags)
+    session = Session(graph, min(cache, FOR_EVER), SpecWords(source, options), all_flags)
+    file = mount(place, source, all_flags, allow_other=allow_other)
     keep_from_children(file)  # the kernel would go on waiting for a child's answers after the end of this process
     _start_programs_by_fork()
     try:

@@ -4,40 +4,45 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import logging
 import os
 import shutil
 import socket
 import subprocess
+from collections.abc import Set
 
 from .mount_points import TYPE
 
+log = logging.getLogger("volgraph.mount")
+
 DEVICE = "/dev/fuse"
-READ_ONLY, NO_SUID, NO_DEVICES = 1, 2, 4
-"""Flags of mount(2)."""
+FLAGS = {"ro": 1, "nosuid": 2, "nodev": 4, "noexec": 8, "sync": 16, "dirsync": 128, "nosymfollow": 256}
+"""Flags of mount(2), by the names that mount(8) and fusermount3 use."""
 FORCE, DETACH, NO_FOLLOW = 1, 2, 8
 """Flags of umount2(2)."""
 
 
-def mount(directory: str, source: str, *, read_only: bool, allow_other: bool) -> int:
+def mount(directory: str, source: str, flags: Set[str], *, allow_other: bool) -> int:
     """Mount, and return the open `/dev/fuse`, through which the kernel will ask. `source` is what `df` shows. Programs
     in the directory cannot gain rights by it: set-id bits and devices have no effect."""
+    flags = {*flags, "nosuid", "nodev"}
     if os.geteuid() == 0:
-        file = _mounted_by_root(directory, source, read_only, allow_other)
+        file = _mounted_by_root(directory, source, flags, allow_other)
     else:
-        file = _mounted_by_fusermount(directory, source, read_only, allow_other)
+        file = _mounted_by_fusermount(directory, source, flags, allow_other)
     os.set_blocking(file, False)
     return file
 
 
-def _mounted_by_root(directory: str, source: str, read_only: bool, allow_other: bool) -> int:
+def _mounted_by_root(directory: str, source: str, flags: Set[str], allow_other: bool) -> int:
     try:
         file = os.open(DEVICE, os.O_RDWR | os.O_CLOEXEC)
     except OSError as error:
         raise _no_device(error) from None
     options = f"fd={file},rootmode=40000,user_id=0,group_id=0,default_permissions{',allow_other' * allow_other}"
-    flags = NO_SUID | NO_DEVICES | READ_ONLY * read_only
+    bits = sum(FLAGS[flag] for flag in flags)
     try:
-        _call("mount", os.fsencode(source), os.fsencode(directory), TYPE.encode(), flags, options.encode())
+        _call("mount", os.fsencode(source), os.fsencode(directory), TYPE.encode(), bits, options.encode())
     except OSError as error:
         os.close(file)
         if error.errno == errno.EPERM:
@@ -47,13 +52,13 @@ def _mounted_by_root(directory: str, source: str, read_only: bool, allow_other: 
     return file
 
 
-def _mounted_by_fusermount(directory: str, source: str, read_only: bool, allow_other: bool) -> int:
+def _mounted_by_fusermount(directory: str, source: str, flags: Set[str], allow_other: bool) -> int:
     """fusermount3 mounts for ordinary users, and sends the open device through a socket."""
     if not os.path.exists(DEVICE):
         raise _no_device(FileNotFoundError())
     name = source.replace("\\", "\\\\").replace(",", "\\,")
     options = [
-        "ro" if read_only else "rw",
+        *sorted(flags),
         "default_permissions",
         f"subtype={TYPE.partition('.')[2]}",
         f"fsname={name}",
@@ -62,7 +67,15 @@ def _mounted_by_fusermount(directory: str, source: str, read_only: bool, allow_o
     ours, theirs = socket.socketpair()
     with ours, theirs:
         environment = {**os.environ, "_FUSE_COMMFD": str(theirs.fileno())}
-        _fusermount("-o", ",".join(options), "--", directory, env=environment, pass_fds=[theirs.fileno()])
+        try:
+            _fusermount("-o", ",".join(options), "--", directory, env=environment, pass_fds=[theirs.fileno()])
+        except OSError:
+            if "nosymfollow" not in flags:
+                raise
+            # Only recent versions know this flag. Any other cause of the failure recurs without it.
+            file = _mounted_by_fusermount(directory, source, flags - {"nosymfollow"}, allow_other)
+            log.warning("%s: option nosymfollow has no effect: fusermount3 refused it", directory)
+            return file
         theirs.close()
         _, files, _, _ = socket.recv_fds(ours, 1, 1)
     if not files:

@@ -64,23 +64,27 @@ class Names:
         name = kernel.name_of(body, kernel.MKNOD.size)
         loc = Loc(parent=node.gfid, name=name)
         made = await self.session.top.mknod(self._making(caller), loc, mode, device, umask)
+        await self.session.sync_entries(node)
         return self.session.found(made.iatt, node, name)
 
     async def mkdir(self, caller: Caller, node: Node, body: bytes) -> bytes:
         mode, umask = kernel.MKDIR.unpack_from(body)
         name = kernel.name_of(body, kernel.MKDIR.size)
         made = await self.session.top.mkdir(self._making(caller), Loc(parent=node.gfid, name=name), mode, umask)
+        await self.session.sync_entries(node)
         return self.session.found(made.iatt, node, name)
 
     async def symlink(self, caller: Caller, node: Node, body: bytes) -> bytes:
         name, target = kernel.two_names(body)
         made = await self.session.top.symlink(self._making(caller), target, Loc(parent=node.gfid, name=name), 0)
+        await self.session.sync_entries(node)
         return self.session.found(made.iatt, node, name)
 
     async def link(self, caller: Caller, node: Node, body: bytes) -> bytes:
         (old,) = kernel.NODE.unpack_from(body)
         name = kernel.name_of(body, kernel.NODE.size)
         made = await self.session.top.link(caller.full, self.session.nodes[old].loc, Loc(parent=node.gfid, name=name))
+        await self.session.sync_entries(node)
         return self.session.found(made.iatt, node, name)
 
     async def create(self, caller: Caller, node: Node, body: bytes) -> bytes:
@@ -95,9 +99,14 @@ class Names:
         made = await top.create(call, loc, how, mode & 0o7777, umask, fd)
         fd.gfid = made.iatt.gfid
         iatt = made.iatt
-        if flags & os.O_TRUNC and iatt.size:
-            await top.ftruncate(caller.full, fd, 0)
-            iatt = (await top.fstat(caller.full, fd)).iatt
+        try:
+            if flags & os.O_TRUNC and iatt.size:
+                await top.ftruncate(caller.full, fd, 0)
+                iatt = (await top.fstat(caller.full, fd)).iatt
+            await self.session.sync_entries(node)
+        except BaseException:
+            top.release(fd)
+            raise
         made_node = self.session.nodes.found(iatt, node, name)
         if iatt.gfid == call.asked("gfid-req"):  # the kernel asks for capabilities before the first write
             made_node.no_capability_until = self.session.cached_until
@@ -113,12 +122,14 @@ class Names:
         name = kernel.name_of(body)
         await self.session.top.unlink(caller.brief, self.session.nodes.loc(node, name))
         self.session.nodes.gone(node, name)
+        await self.session.sync_entries(node)
         return b""
 
     async def rmdir(self, caller: Caller, node: Node, body: bytes) -> bytes:
         name = kernel.name_of(body)
         await self.session.top.rmdir(caller.brief, self.session.nodes.loc(node, name))
         self.session.nodes.gone(node, name)
+        await self.session.sync_entries(node)
         return b""
 
     async def rename(self, caller: Caller, node: Node, body: bytes) -> bytes:
@@ -130,6 +141,7 @@ class Names:
         nodes = self.session.nodes
         await self.session.top.rename(caller.brief, nodes.loc(parent, old), nodes.loc(to, new))
         nodes.moved(parent, old, to, new)
+        await self.session.sync_entries(to, parent)
         return b""
 
     async def rename2(self, caller: Caller, node: Node, body: bytes) -> bytes:
@@ -168,6 +180,7 @@ class Names:
                 await self._take_back_link(caller, Loc(moved.gfid, target.gfid, new))
             raise
         nodes.moved(node, old, target, new)
+        await self.session.sync_entries(target, node)
         return b""
 
     async def _take_back_link(self, caller: Caller, new: Loc) -> None:

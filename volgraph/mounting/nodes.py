@@ -68,6 +68,15 @@ class Node:
     def loc(self) -> Loc:
         return Loc(self.gfid)
 
+    @property
+    def may_have_dirty_pages(self) -> bool:
+        """Whether the kernel may hold data that the bricks lack.
+
+        write(2) goes straight through, so only a shared mapping dirties pages. FUSE does not report mappings, but one
+        needs a file opened O_RDWR, and the kernel releases that file only after it has written the pages back.
+        """
+        return any(file.fd.flags & os.O_ACCMODE == os.O_RDWR for file in self.opened)
+
     def ctime_ns(self, iatt: Iatt) -> int:
         """The ctime that programs see. It stays as long as nothing else changes that they can see.
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Callable
 from typing import Protocol
 
-from volgraph.graph import Gfid, Graph, Iatt, Translator
+from volgraph.graph import Fd, Gfid, Graph, Iatt, Translator
 from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.translator import NO_OBJECT
 
@@ -33,6 +34,8 @@ class Session:
     graph: Graph
     cache: float
     spec: SpecWords = SpecWords("SPEC")
+    flags: frozenset[str] = frozenset()
+    """Mount flags, as mount(8) spells them. FUSE applies `sync` only to write(2), and `dirsync` not at all."""
     top: Translator = field(init=False)
     now: Callable[[], float] = field(init=False)
     nodes: Nodes = field(init=False)
@@ -96,6 +99,36 @@ class Session:
         `direct`: it keeps none, and refuses shared mappings."""
         how = kernel.DIRECT_IO if direct else kernel.KEEP_CACHE if self.cache else 0
         return kernel.OPENED.pack(file.number, how, 0)
+
+    async def sync_entries(self, *directories: Node) -> None:
+        """With `dirsync` or `sync`, make changed directory entries durable."""
+        if "dirsync" in self.flags or "sync" in self.flags:
+            for directory in dict.fromkeys(directories):
+                await self._fsync(directory)
+
+    async def sync_inode(self, node: Node) -> None:
+        """With `sync`, make a change of data or attributes durable."""
+        if "sync" in self.flags:
+            await self._fsync(node)
+
+    async def _fsync(self, node: Node) -> None:
+        """Sync a file or directory as root: the caller may be allowed to change it but not to open it."""
+        top, root = self.top, self.callers.of((0, 0, 0))
+        if node.is_directory:
+            fd = Fd(node.gfid, os.O_RDONLY | os.O_DIRECTORY, is_dir=True)
+            await top.opendir(root.brief, node.loc, fd)
+        elif node.opened:
+            await top.fsync(root.brief, node.opened[-1].fd, 0)
+            return
+        elif stat.S_ISREG((await top.stat(root.full, node.loc)).iatt.mode):
+            fd = Fd(node.gfid, os.O_RDONLY)
+            await top.open(root.brief, node.loc, os.O_RDONLY, fd)
+        else:
+            return  # no fop syncs a symlink or a special file
+        try:
+            await (top.fsyncdir if fd.is_dir else top.fsync)(root.brief, fd, 0)
+        finally:
+            top.release(fd)
 
     def end(self) -> None:
         """Give back all locks and open files."""

@@ -23,7 +23,7 @@ def test_a_machine_without_fuse(monkeypatch: pytest.MonkeyPatch, tmp_path: Path,
     monkeypatch.setattr(os, "geteuid", lambda: user)
     monkeypatch.setattr(mount_calls, "DEVICE", str(tmp_path / "none"))
     with pytest.raises(OSError, match=r"modprobe fuse.*--device /dev/fuse"):
-        mount(str(tmp_path), "spec", read_only=False, allow_other=False)
+        mount(str(tmp_path), "spec", set(), allow_other=False)
 
 
 def test_an_ordinary_user_without_the_program_that_mounts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -31,7 +31,7 @@ def test_an_ordinary_user_without_the_program_that_mounts(monkeypatch: pytest.Mo
     monkeypatch.setattr(mount_calls, "DEVICE", str(tmp_path))
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(OSError, match="apt install fuse3"):
-        mount(str(tmp_path), "spec", read_only=False, allow_other=False)
+        mount(str(tmp_path), "spec", set(), allow_other=False)
 
 
 def test_the_mount_table_is_asked_and_not_the_directory(tmp_path: Path) -> None:

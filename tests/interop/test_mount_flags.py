@@ -1,0 +1,69 @@
+"""Mount flags given with `-o` take effect."""
+
+import errno
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.interop.mounts import MIRROR, UNIFY, Mounted, failed, mounted, open_to_all, shell
+from tests.interop.volfiles import volume
+
+pytestmark = pytest.mark.interop
+
+
+def test_repeated_options_accumulate(tmp_path: Path) -> None:
+    with mounted(open_to_all(tmp_path), "-o", "ro", "-o", "allow_other") as mount:
+        assert failed(os.mkdir, mount.path / "d") == errno.EROFS
+        assert shell("ls $1", mount.path, user=65534).returncode == 0
+
+
+def test_noexec_and_nosymfollow(tmp_path: Path) -> None:
+    with mounted(tmp_path, "-o", "noexec,nosymfollow") as mount:
+        shutil.copy("/bin/true", mount.path / "program")
+        (mount.path / "link").symlink_to("program")
+        assert failed(subprocess.run, [mount.path / "program"]) == errno.EACCES
+        assert failed(os.stat, mount.path / "link") == errno.ELOOP
+
+
+def traced(spec: str, top: str) -> str:
+    return spec + volume("trace", "debug/trace", {"log-level": "warning", "include-ops": "fsync,fsyncdir"}, top)
+
+
+def syncs(mount: Mounted, script: str) -> set[str]:
+    """Run a script in the mount as an ordinary user. Return the sync fops that completed before it exited."""
+    before = len(mount.log)
+    done = shell(f"cd $1 && {script}", mount.path, user=65534)
+    assert (done.returncode, done.stderr) == (0, ""), script
+    return set(re.findall(r"trace: (\w+)\(", mount.log[before:]))
+
+
+ENTRY_CHANGES = (": > f", "mkdir -m 300 d", "ln f d/g", "mv d/g h", "mv -n h i", "rm i", "ln -s f s", "mkfifo p")
+FILE_CHANGES = ("echo x >> f", "truncate -s 9 f", "chmod 600 f", "cp f copy")
+
+
+@pytest.mark.parametrize("spec", [traced(MIRROR, "mirror"), traced(UNIFY, "all")], ids=["mirror", "unify"])
+@pytest.mark.parametrize("option", ["async", "dirsync", "sync"])
+def test_changes_are_synced_before_they_return(tmp_path: Path, spec: str, option: str) -> None:
+    with mounted(open_to_all(tmp_path), "-o", f"allow_other,{option}", spec=spec) as mount:
+        mount.path.chmod(0o777)
+        for script in (*ENTRY_CHANGES, "rmdir d"):
+            assert ("fsyncdir" in syncs(mount, script)) == (option != "async"), script
+        for script in FILE_CHANGES:
+            assert ("fsync" in syncs(mount, script)) == (option == "sync"), script
+        assert syncs(mount, "touch -h s p") == set()
+        with (mount.path / "f").open("r+b") as file:  # fallocate(1) would call fsync itself
+            before = mount.log.count("fsync(")
+            os.posix_fallocate(file.fileno(), 0, 9000)
+            assert (mount.log.count("fsync(") > before) == (option == "sync")
+
+
+def test_fsync_reaches_the_volume_but_syncfs_does_not(tmp_path: Path) -> None:
+    """This is a documented limit of Linux, which sends FUSE_SYNCFS only to virtiofs and fuseblk."""
+    with mounted(open_to_all(tmp_path), "--allow-other", spec=traced(MIRROR, "mirror")) as mount:
+        mount.path.chmod(0o777)
+        assert syncs(mount, "echo x > f && sync -f f") == set()
+        assert syncs(mount, "sync f .") == {"fsync", "fsyncdir"}
