@@ -6,7 +6,7 @@ With callbacks instead of streams, a frame can be answered in the same call that
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from .peers import Peer
 from .types import Buffer
@@ -92,4 +92,13 @@ class Network(Protocol):
 
     async def listen(self, host: str, port: int, accept: Callable[[Connection], Receiver]) -> Listener:
         """Accept connections. Port 0 stands for any free port. EADDRINUSE if the port is taken."""
+        ...
+
+
+@runtime_checkable
+class Resolver(Protocol):
+    """A network that resolves host names. In other networks, such as simulated ones, a name is its own address."""
+
+    async def resolve(self, host: str) -> Sequence[str]:
+        """Return the numeric addresses of a host. The caller sets a time limit. OSError if there are none."""
         ...

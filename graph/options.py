@@ -351,9 +351,14 @@ def read_text(
 
 
 def ignored(cls: type[Translator], given: Mapping[str, str]) -> list[str]:
-    """The given keys that are accepted without effect."""
+    """The given keys that are accepted without effect, including family members that a later alias overrides."""
     declared = options_of(cls)
-    return [key for key in given if not any(each.matches(key) for each in declared) and _is_ignored(cls, key)]
+    found = [key for key in given if not any(each.matches(key) for each in declared) and _is_ignored(cls, key)]
+    for family in (each for each in declared if each.is_family and each.aliases):
+        keys = [key for key in given if family.matches(key)]
+        last = {family.member(key): key for key in keys}
+        found += [key for key in keys if given[key] != given[last[family.member(key)]]]
+    return found
 
 
 def missing(cls: type[Translator], given: Mapping[str, str]) -> list[Option]:

@@ -6,10 +6,13 @@ import asyncio
 import errno
 import os
 import re
+import socket
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import cast
+
+import anyio
 
 from .errors import fail
 from .forked_sockets import about_to_close, keep_from_children
@@ -87,6 +90,13 @@ class Sockets:
             return LoopListener(await listen(made, sock=listening(host)), 0)
         server = await loop.create_server(made, host, port)
         return LoopListener(server, server.sockets[0].getsockname()[1])
+
+    async def resolve(self, host: str) -> Sequence[str]:
+        try:
+            found = await anyio.to_thread.run_sync(socket.getaddrinfo, host, None, abandon_on_cancel=True)
+        except (socket.gaierror, UnicodeError) as error:  # UnicodeError: a label is too long
+            raise fail(errno.EHOSTUNREACH, host) from error
+        return list(dict.fromkeys(str(address[0]) for *_, address in found))
 
 
 class LoopListener:

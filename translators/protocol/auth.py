@@ -3,20 +3,32 @@
 The address rules and the login rules each accept a client, refuse it, or say nothing about it. A client may attach if
 one of them accepts it and none refuses it. So a volume without rules is closed to all clients. With strict rules a
 login has to accept the client.
+
+A rule that cannot take effect never stops a server from starting. It is reported with the prefix `SECURITY`.
 """
 
 from __future__ import annotations
 
 import hmac
 import ipaddress
-from collections.abc import Iterable, Mapping, Sequence
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
+
+import attrs
 
 from volgraph.graph.lazy_attrs import frozen
 
 Patterns = str | Sequence[str]
 
 PRIVILEGED_PORTS = 1024
+UNIX_PEER = "unix"
+"""The address of every client on a unix socket."""
+SECURITY = "SECURITY"
+"""Prefix of the warnings about a server that is more open than its spec suggests."""
+
+_HOST_NAME = r"(?:[\w-]+\.)*(?!0[xX]|[0-9-]+\.?$)[\w-]+\.?"  # a numeric last label is a mistyped address
+_WILDCARD = r"[*?]|\[[^]]+\]"
 
 
 def listed(patterns: Patterns) -> tuple[str, ...]:
@@ -38,13 +50,47 @@ def matches(address: str, patterns: Iterable[str]) -> bool:
     return accepted
 
 
-def _in_network(address: str, network: str) -> bool:
-    if "/" not in network:
-        return False
+def _network(pattern: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network | None:
+    """Parse a network or a single address, in any notation. IPv4-mapped IPv6 addresses are returned as IPv4."""
     try:
-        return ipaddress.ip_address(address) in ipaddress.ip_network(network, strict=False)
+        network = ipaddress.ip_network(pattern, strict=False)
     except ValueError:
-        return False
+        return None
+    if isinstance(network, ipaddress.IPv6Network) and (mapped := network.network_address.ipv4_mapped):
+        return ipaddress.IPv4Network((mapped, network.prefixlen - 96))
+    return network
+
+
+def _in_network(address: str, pattern: str) -> bool:
+    peer, network = _network(address), _network(pattern)
+    return peer is not None and network is not None and peer.network_address in network
+
+
+def _is_host_name(pattern: str) -> bool:
+    return pattern != UNIX_PEER and re.fullmatch(_HOST_NAME, pattern) is not None
+
+
+def _flaw(pattern: str) -> str | None:
+    """Return why an address pattern can never match, or None if it can."""
+    if _network(pattern) or _is_host_name(pattern) or fnmatchcase(UNIX_PEER, pattern):
+        return None
+    if len(pattern.split()) > 1:
+        return "separate addresses with commas"
+    if "/" in pattern:
+        return "it is not a valid network, such as 10.0.0.0/8"
+    if not re.search(_WILDCARD, pattern):
+        return "it is not an address or a host name"
+    shape = re.sub(_WILDCARD, "?", pattern)
+    parts = shape.split(".")
+    octets = all(re.fullmatch(r"[0-9?]*\?[0-9?]*|0|[1-9][0-9]?|1[0-9]{2}|2[0-4][0-9]|25[0-5]", each) for each in parts)
+    ipv4 = octets and (len(parts) == 4 or (len(parts) < 4 and "*" in pattern))
+    ipv6 = re.fullmatch(r"[0-9a-f:?]+(%.+)?", shape) and (":" in shape or "*" in pattern)
+    return None if ipv4 or ipv6 else "wildcards match only numeric addresses, such as 192.168.1.* or fe80:*"
+
+
+def no_effect(rule: str, reason: str) -> str:
+    """Format the warning for a rule that cannot take effect."""
+    return f"{SECURITY}: {rule} has no effect: {reason}"
 
 
 @frozen
@@ -58,7 +104,35 @@ class Rules:
     insecure_ports: bool = True
     strict: bool = False
     certified: Mapping[str, Patterns] = {}
-    """By volume, the names in the certificates of the clients that may attach."""
+    """By volume, the names in the certificates of the clients that may attach. Applies only with `tls`."""
+    tls: bool = True
+
+    def _address_patterns(self) -> Iterator[tuple[str, str]]:
+        """Yield the option key and the pattern, without its `!`, for every entry of the address rules."""
+        for kind, rules in (("allow", self.allow), ("reject", self.reject)):
+            for volume, patterns in rules.items():
+                for pattern in listed(patterns):
+                    yield f"auth.addr.{volume}.{kind}", pattern.removeprefix("!")
+
+    def host_names(self) -> list[tuple[str, str]]:
+        """Return the option key and the name for every host name in the address rules."""
+        return [(key, pattern) for key, pattern in self._address_patterns() if _is_host_name(pattern)]
+
+    def resolved(self, addresses: Mapping[str, Sequence[str]]) -> Rules:
+        """Return these rules with each host name replaced by its `addresses`."""
+
+        def expanded(patterns: Patterns) -> list[str]:
+            found = []
+            for pattern in listed(patterns):
+                sign, name = ("!", pattern[1:]) if pattern.startswith("!") else ("", pattern)
+                found += [sign + address for address in addresses.get(name, (name,))]
+            return found
+
+        return attrs.evolve(
+            self,
+            allow={volume: expanded(patterns) for volume, patterns in self.allow.items()},
+            reject={volume: expanded(patterns) for volume, patterns in self.reject.items()},
+        )
 
     def refusal(
         self, volume: str, peer: str, username: str | None, password: str | None, certified_name: str = ""
@@ -67,7 +141,7 @@ class Rules:
         address, _, port = peer.rpartition(":")
         if matches(address, listed(self.reject.get(volume, ()))):
             return f"auth.addr.{volume}.reject names the address"
-        if volume in self.certified:
+        if self.tls and volume in self.certified:
             if certified_name and matches(certified_name, listed(self.certified[volume])):
                 return None
             return f"auth.login.{volume}.ssl-allow does not name the certificate of '{certified_name}'"
@@ -87,9 +161,33 @@ class Rules:
             return f"neither auth.addr.{volume}.allow nor auth.login.{volume}.allow is set at the server"
         return "neither the address nor the login is allowed"
 
+    def ineffective(self, volumes: Collection[str]) -> list[str]:
+        """Return a warning for each rule that cannot take effect on a server with these volumes below it."""
+        found = [
+            no_effect(f"{pattern[:60]!r} in {key}", flaw)
+            for key, pattern in self._address_patterns()
+            if (flaw := _flaw(pattern))
+        ]
+        attachable = {*self.allow, *self.logins, *(self.certified if self.tls else ())}
+        for volume, patterns in self.reject.items():
+            key = f"auth.addr.{volume}.reject"
+            if volume not in volumes:
+                found.append(no_effect(key, f"there is no volume '{volume}' below this server"))
+            elif all(pattern.startswith("!") for pattern in listed(patterns)):
+                found.append(no_effect(key, "it lists no address to reject ('!' marks an exception)"))
+            elif attachable and volume not in attachable:
+                found.append(no_effect(key, f"clients attach to {', '.join(sorted(attachable))}, not to {volume}"))
+        for volume in self.certified:
+            key = f"auth.login.{volume}.ssl-allow"
+            if volume not in volumes:
+                found.append(no_effect(key, f"there is no volume '{volume}' below this server"))
+            elif not self.tls:
+                found.append(no_effect(key, "transport.socket.ssl-enabled is off"))
+        return found
+
     def mistakes(self, volumes: Sequence[str]) -> list[str]:
         """What people may not have meant: no client is let in, or one without a password."""
-        if not self.allow and not self.logins:
+        if not self.allow and not self.logins and not (self.tls and self.certified):
             return [f"no client may attach: set auth.addr.{volumes[0]}.allow to the addresses that may"]
         users = {user for allowed in self.logins.values() for user in listed(allowed)}
         found = [

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import ClassVar
 
@@ -26,9 +27,9 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.network import Connection, Listener, Receiver
+from volgraph.graph.network import Connection, Listener, Receiver, Resolver
 
-from .auth import Patterns, Rules
+from .auth import Patterns, Rules, no_effect
 from .certificates import CA_LIST, OWN_CERT, PRIVATE_KEY, SHOWN_PASSWORD, UNUSED, is_local, missing_files, tls_context
 from .session import Session
 from .wire import dicts, rpc
@@ -44,6 +45,8 @@ CHECK_SECONDS = 5.0
 """How often the time limits of the sessions are checked."""
 CLOSING_SECONDS = 2.0
 """How long clients have to take their last answers when the server stops."""
+RESOLVE_SECONDS = 5.0
+"""Time limit for resolving the host names in the address rules."""
 REPLY_ROOM = 64 * 1024
 """How much a reply may hold besides the bytes that were read."""
 
@@ -106,7 +109,7 @@ class Server(Translator):
         kinds.words(),
         key="auth.addr.*.allow",
         aliases=("auth.ip.*.allow",),
-        help="addresses that may attach to the volume *: shell patterns or networks, `!` before one that may not",
+        help="addresses that may attach to the volume *: shell patterns, networks or host names; `!` excludes one",
     )
     auth_reject: Mapping[str, Patterns] = option(
         kinds.words(), key="auth.addr.*.reject", aliases=("auth.ip.*.reject",), help="addresses that may not"
@@ -191,14 +194,18 @@ class Server(Translator):
     )
 
     def __attrs_post_init__(self) -> None:
-        self._rules = Rules(
+        self._rules = self._configured_rules()
+
+    def _configured_rules(self) -> Rules:
+        return Rules(
             self.auth,
             self.auth_reject,
             self.auth_login,
             self.auth_password,
             self.rpc_auth_allow_insecure,
             self.strict_auth_accept,
-            self.ssl_allow if self.ssl_enabled else {},
+            self.ssl_allow,
+            self.ssl_enabled,
         )
 
     def problems(self) -> Sequence[tuple[str | None, str, str]]:
@@ -212,11 +219,33 @@ class Server(Translator):
         return found
 
     def warnings(self) -> Sequence[str]:
-        found = self._rules.mistakes([child.name for child in self.children])
+        rules = self._configured_rules()
+        found = rules.ineffective({node.name for node in children_first(self) if node is not self})
+        found += rules.mistakes([child.name for child in self.children])
         shown = self.auth_password and not self.ssl_enabled and not is_local(self.bind_address)
         if self.ssl_enabled:
             found += missing_files(self.ssl_own_cert, self.ssl_private_key, self.ssl_ca_list)
         return [*found, SHOWN_PASSWORD] if shown else found
+
+    async def resolve_hosts(self) -> list[str]:
+        """Resolve the host names in the address rules. Return a warning for each name that has no address."""
+        rules, network = self._configured_rules(), self.seams.network
+        names = rules.host_names()
+        if not names or not isinstance(network, Resolver):
+            return []
+        addresses: dict[str, Sequence[str]] = {}
+
+        async def resolve(name: str) -> None:
+            with suppress(OSError):
+                addresses[name] = await network.resolve(name)
+
+        with anyio.move_on_after(RESOLVE_SECONDS):
+            async with anyio.create_task_group() as group:
+                for name in {name for _, name in names}:
+                    group.start_soon(resolve, name)
+        self._rules = rules.resolved(addresses)
+        unknown = [f"{name[:60]!r} in {key}" for key, name in names if name not in addresses]
+        return [no_effect(rule, "the host name cannot be resolved") for rule in unknown]
 
     @property
     def port(self) -> int:
@@ -244,6 +273,8 @@ class Server(Translator):
         self.process_uuid = self.seams.new_gfid().text
         if not self.graph.serves:
             return
+        for warning in await self.resolve_hosts():
+            log.warning("volume %s: %s", self.name, warning)
         try:
             self._listener = await self._listen()
         except OSError as error:

@@ -66,7 +66,7 @@ async def check(args: argparse.Namespace) -> int:
             complain(error)
             status = 1
             continue
-        for warning in [*graph.warnings, *_unused_plugins(graph), *same_exports(graph)]:
+        for warning in [*graph.warnings, *_unused_plugins(graph), *same_exports(graph), *await _unknown_hosts(graph)]:
             print(f"{spec}: warning: {warning}", file=sys.stderr)
         if shared := list(overlaps(bricks_of(graph))):
             print(_refused(await read(args, spec), shared), file=sys.stderr)
@@ -75,6 +75,12 @@ async def check(args: argparse.Namespace) -> int:
         count = len(graph.nodes)
         print(f"{spec}: ok, {count} volume{'' if count == 1 else 's'}, top {graph.top.name}")
     return status
+
+
+async def _unknown_hosts(graph: Graph) -> list[str]:
+    from volgraph.translators.protocol.server import Server
+
+    return [f"volume {each.name}: {warning}" for each in graph.find(Server) for warning in await each.resolve_hosts()]
 
 
 def _refused(spec: Spec, shared: list[Overlap]) -> SpecError:
