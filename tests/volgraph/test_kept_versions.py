@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -57,6 +59,26 @@ async def disks(tmp_path: Path, anyio_backend: str) -> Path:
 def version(disk: Path) -> str:
     (name,) = (each for each in os.listdir(disk / "trip") if is_kept_version(os.fsencode(each)))
     return f"/trip/{name}"
+
+
+async def test_only_a_strict_check_reports_a_conflict_copy(disks: Path) -> None:
+    bricks = "".join(f"volume {name}\n type storage/posix\n option directory {name}\nend-volume\n" for name in "ab")
+    spec = disks / "m.vol"
+    spec.write_text(f"{bricks}volume mirror\n type cluster/afr\n subvolumes a b\nend-volume\n")
+
+    def status(*flags: str) -> tuple[int, str]:
+        words = [sys.executable, "-m", "volgraph", "status", *flags, str(spec)]
+        done = subprocess.run(words, capture_output=True, text=True, timeout=120)
+        return done.returncode, done.stdout
+
+    assert status("--check") == (0, "")
+    assert status("--strict") == status("--check", "--strict") == (1, f"{spec}: healthy; {WAITS}\n")
+    assert status("--strict", "--watch")[0] == 2
+    async with volgraph.open(over(disks)) as vol:
+        await vol.unlink(version(disks / "a"))
+    assert status("--strict") == (0, "")
+    (disks / "b").rename(disks / "unmounted")
+    assert status("--strict")[0] == 1
 
 
 async def test_a_healthy_volume_says_that_a_version_waits_and_what_to_type(disks: Path) -> None:

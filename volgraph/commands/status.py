@@ -41,7 +41,10 @@ def register(commands: Any) -> None:
     parser.add_argument(
         "--check",
         action="store_true",
-        help="for cron: print nothing if all is well; else only the verdict, and the exit status is 1",
+        help="print nothing if the volume is healthy; otherwise print the verdict and exit with status 1",
+    )
+    parser.add_argument(
+        "--strict", action="store_true", help="for cron: like --check, but also report conflict copies and exit with 1"
     )
     parser.add_argument(
         "--watch",
@@ -54,17 +57,22 @@ def register(commands: Any) -> None:
 
 async def status(args: argparse.Namespace) -> int:
     """Works for a volume that is down, too."""
-    if args.check + args.watch + (args.format != "tree") > 1:
-        raise Usage("status: --check, --watch and --format json exclude each other: type one of them")
+    check = args.check or args.strict
+    if check + args.watch + (args.format != "tree") > 1:
+        flag = "--strict" if args.strict else "--check"
+        raise Usage(f"status: {flag}, --watch and --format json exclude each other: type one of them")
     if args.spec.endswith(":/") and not os.path.lexists(args.spec):  # as the other commands take it
         args.spec = args.spec.removesuffix(":/")
     if args.watch:
         await _watch(args)
     health = await _health(args)
-    if args.check:
-        if health.verdict != "healthy":
+    if check:
+        failed = health.verdict != "healthy" or (
+            args.strict and any(node.versions for node in with_served(health.tree))
+        )
+        if failed:
             print(printable(f"{args.spec}: {health.sentence}"))
-        return int(health.verdict != "healthy")
+        return int(failed)
     if args.format == "json":
         print(json.dumps(health.as_json(), indent=2))
     else:
