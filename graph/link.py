@@ -12,6 +12,7 @@ from . import options
 from .checks import Capabilities, capabilities, children_allowed, problems_of, shared_volumes
 from .graph import Graph, children_first, exported_volume
 from .lazy_attrs import define, field
+from .redaction import record_parameters, secret_options
 from .registry import KEEPERS_OF_DATA, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
 from .seams import Seams
 from .translator import Translator
@@ -49,7 +50,8 @@ def link(
     elif chosen in linker.nodes:
         linker.check_sharing(linker.nodes[chosen])
     if linker.problems:
-        raise SpecError(sorted(linker.problems, key=_position))
+        raise linker.error(linker.problems)
+    record_parameters(spec, linker.types)
     graph = Graph(linker.nodes[chosen] if serve else exported_volume(linker.nodes[chosen]), seams or Seams())
     graph.serves = serve
     fetched = {each.name for node in graph.nodes if node.exchanges_child for each in children_first(node)}
@@ -67,7 +69,7 @@ def all_that_is_wrong(error: SpecError, types: Mapping[str, type[Translator]] | 
         return error
     linker = _Linker(error.partial, Types(types), error.flawed)
     linker.link(volume for volume in error.partial.volumes.values() if volume.type.text)
-    return SpecError(sorted([*error.problems, *linker.problems], key=_position))
+    return linker.error([*error.problems, *linker.problems])
 
 
 def _position(problem: Problem) -> tuple[int, int]:
@@ -96,6 +98,14 @@ class _Linker:
                 self._problem(volume, volume.name, f"there are more errors; the first {PROBLEMS_MAX} are shown", None)
                 return
             self._volume(volume)
+
+    def error(self, problems: list[Problem]) -> SpecError:
+        """Return the error for these problems. It quotes no line that holds a secret."""
+        hidden = {each.value.position.line for each in secret_options(self.spec, self.types) if each.value.position}
+        for problem in problems:
+            if problem.position is not None and problem.position.line in hidden:
+                problem.source_line = None
+        return SpecError(sorted(problems, key=_position))
 
     def check_sharing(self, top: Translator) -> None:
         """Only the volumes below `top` count: a spec may describe alternatives over the same bricks."""

@@ -23,6 +23,8 @@ from .lazy_attrs import frozen
 from .translator import Translator, as_node
 
 METADATA_KEY = "volgraph.option"
+REDACTED = "***"
+"""Shown in place of the value of a secret option."""
 
 
 @frozen
@@ -45,6 +47,7 @@ class Option:
     aliases: tuple[str, ...]
     default: Any
     help: str
+    secret: bool = False
 
     @property
     def required(self) -> bool:
@@ -72,9 +75,19 @@ class Option:
 
 
 def option(
-    type: OptionType, *, default: Any = attrs.NOTHING, key: str = "", aliases: Sequence[str] = (), help: str = ""
+    type: OptionType,
+    *,
+    default: Any = attrs.NOTHING,
+    key: str = "",
+    aliases: Sequence[str] = (),
+    help: str = "",
+    secret: bool = False,
 ) -> Any:
-    """Declare an option of a translator. Without a default it is required. The default `None` means: not set."""
+    """Declare an option of a translator. Without a default it is required. The default `None` means: not set.
+
+    The value of a `secret` option is redacted in all output, except where a spec is converted to another format. An
+    option with `password` in its key is always secret.
+    """
     family = "*" in key
 
     def convert(value: Any) -> Any:
@@ -82,13 +95,19 @@ def option(
             return dict(value)
         if value is None or value is default:
             return value
-        return type.read(value) if isinstance(value, str) and type is not volume else type.check(value)
+        try:
+            return type.read(value) if isinstance(value, str) and type is not volume else type.check(value)
+        except ValueError:
+            if secret:  # the message may quote the value
+                raise ValueError(f"the secret is not a valid {type.name}") from None
+            raise
 
     return attrs.field(
         default=attrs.Factory(dict) if family and default is attrs.NOTHING else default,
         converter=attrs.Converter(convert),  # else attrs inspects the function again for each class below
         kw_only=True,
-        metadata={METADATA_KEY: (type, key, tuple(aliases), default, help)},
+        repr=not secret,
+        metadata={METADATA_KEY: (type, key, tuple(aliases), default, help, secret)},
     )
 
 
@@ -108,10 +127,16 @@ def _declared(cls: type[Translator]) -> Iterator[Option]:
     for field in attrs.fields(cls):
         declared = field.metadata.get(METADATA_KEY)
         if declared is not None:
-            kind, key, aliases, default, help = declared
+            kind, key, aliases, default, help, secret = declared
             if "*" in key and default is attrs.NOTHING:
                 default = {}
-            yield Option(field.name, key or field.name.replace("_", "-"), kind, aliases, default, help)
+            key = key or field.name.replace("_", "-")
+            yield Option(field.name, key, kind, aliases, default, help, secret or "password" in key)
+
+
+def is_secret(cls: type[Translator], key: str) -> bool:
+    """True if this key of a spec holds a secret. A key that the type does not declare is judged by its name."""
+    return next((each.secret for each in options_of(cls) if each.matches(key)), "password" in key)
 
 
 def nearest(word: str, known: Sequence[str]) -> str | None:
@@ -341,7 +366,8 @@ def read_text(
             read = known.type.read(_from_folder(value, folder) if known.type is path else value)
         except ValueError as error:
             hint = NO_FOLDER if known.type is path and folder is None else f"it takes: {known.type.name}"
-            wrong[key] = Wrong(f"option '{key}': {error}", hint, in_value=True)
+            reason = "the secret is not valid" if known.secret else error
+            wrong[key] = Wrong(f"option '{key}': {reason}", hint, in_value=True)
             continue
         if known.is_family:
             fields.setdefault(known.field, {})[known.member(key)] = read

@@ -12,7 +12,7 @@ import attrs
 
 from .graph import children_first
 from .lazy_attrs import frozen
-from .options import options_of
+from .options import REDACTED, options_of
 from .translator import Translator
 
 T = TypeVar("T")
@@ -108,13 +108,13 @@ def as_json(top: Translator) -> str:
 
 
 def options_set(node: Translator) -> dict[str, Any]:
-    """The options of a node that are not at their default, as JSON values. Passwords are hidden."""
+    """The options of a node that are not at their default, as JSON values. Secrets are redacted."""
     shown = {}
     for declared in options_of(type(node)):
         value = getattr(node, declared.field)
         default = declared.default.factory() if isinstance(declared.default, attrs.Factory) else declared.default  # type: ignore[arg-type]
         if value is not None and value != default:
-            shown[declared.key] = "***" if "password" in declared.key else _plain(value)
+            shown[declared.key] = REDACTED if declared.secret else _plain(value)
     return shown
 
 

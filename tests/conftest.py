@@ -13,6 +13,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.turns import leave_to_the_rest, skip_if_too_late, turn_of
+from volgraph.graph import redaction
 from volgraph.graph.disk import Disk
 
 # No deadlines: a busy machine is not a wrong program. `ci` derandomizes, so that a verdict depends on the
@@ -86,6 +87,12 @@ class _Faults(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         if "a fault of volgraph" in record.getMessage():
             self.records.append(record)
+
+
+@pytest.fixture(autouse=True)
+def _no_parameters_of_earlier_tests() -> None:
+    """The record of secret parameters is process-wide."""
+    redaction._parameters.clear()
 
 
 @pytest.fixture(autouse=True)

@@ -193,9 +193,9 @@ class SharedVolume:
 
 
 def _meaning_of(node: Translator) -> object:
-    """`options_set` hides passwords, and a new one has to be used."""
-    passwords = [getattr(node, each.field) for each in options_of(type(node)) if "password" in each.key]
-    return type(node), options_set(node), passwords, [child.name for child in node.children]
+    """`options_set` redacts secrets, but a changed secret makes a different graph."""
+    secrets = [getattr(node, each.field) for each in options_of(type(node)) if each.secret]
+    return type(node), options_set(node), secrets, [child.name for child in node.children]
 
 
 class Token:

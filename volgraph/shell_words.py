@@ -10,6 +10,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 
 from volgraph.graph.lazy_attrs import frozen
+from volgraph.graph.redaction import redacted
 
 if TYPE_CHECKING:
     from volgraph.graph import Graph
@@ -27,9 +28,9 @@ class SpecWords:
 
     def command(self, command: str, *words: str, path: str = "", after: str = "") -> str:
         """`volgraph heal --accept b photos.vol`. With a `path` it ends in `photos.vol:/path`. `after`: the word behind
-        the spec."""
+        the spec. Secret parameters are redacted."""
         place = f"{self.name}:{path}" if path else self.name
-        line = ["volgraph", command, *self.options, *words, place, *([after] if after else [])]
+        line = ["volgraph", command, *redacted(self.options), *words, place, *([after] if after else [])]
         return " ".join(quoted(word) if "'" in word or not word.isprintable() else shlex.quote(word) for word in line)
 
 

@@ -70,6 +70,9 @@ class Filler:
         self._params = texts_of(params or {})
         self.unused = set(self._params)
         """Parameters that were given, but not used by any word so far."""
+        self.used_at: dict[Position, tuple[str, ...]] = {}
+        """The parameters in each word that has any, by the position of the word."""
+        self._in_word: list[str] = []
         self._run = command_runner
         self._command_failed = False
         self._characters_left = FILE_SIZE_MAX  # that parameters and commands may add
@@ -87,6 +90,7 @@ class Filler:
         return self._word(position, lambda: self._scalar(text, parameters))
 
     def _word(self, position: Position, read: Callable[[], str]) -> str | None:
+        self._in_word.clear()
         try:
             text = canonical(read())
             if len(text) > WORD_SIZE_MAX:
@@ -95,6 +99,8 @@ class Filler:
             where = position._replace(column=position.column + flaw.offset)
             self._problems.add(flaw.message, where, flaw.hint)
             return None
+        if self._in_word:
+            self.used_at[position] = tuple(self._in_word)
         return text
 
     def _pieces(self, raw: str, *, quoted: bool) -> str:
@@ -143,6 +149,7 @@ class Filler:
             hint = f"give it: --set {name}=VALUE, or params={{{name!r}: VALUE}} in Python{given}"
             raise Flaw(f"no value is given for the parameter {shown(name)}", offset, hint)
         self.unused.discard(name)
+        self._in_word.append(name)
         if wrong := forbidden(value):
             raise Flaw(f"the value of the parameter {shown(name)} holds {wrong}", offset)
         return self._within_limit(value, offset)

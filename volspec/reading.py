@@ -75,6 +75,7 @@ def _read(
         Parser(tokens(text, filler, problems), assembly, problems, any_order=loose).file()
     spec = assembly.finish()
     spec.unused_params = frozenset(filler.unused)
+    spec.params_at = filler.used_at
     return spec
 
 

@@ -32,6 +32,8 @@ class Spec:
     seems absent may be there."""
     folder: str | None = attrs.field(default=None, repr=False)
     """Where relative paths in the spec begin: the folder of its file. None for a text without a file: it has none."""
+    params_at: dict[Position, tuple[str, ...]] = attrs.field(factory=dict, repr=False)
+    """The names of the parameters that filled each word, by the position of the word."""
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Spec):

@@ -161,6 +161,15 @@ class Rules:
             return f"neither auth.addr.{volume}.allow nor auth.login.{volume}.allow is set at the server"
         return "neither the address nor the login is allowed"
 
+    def excludes(self, peer: str, volumes: Iterable[str]) -> bool:
+        """True if `reject`, or a `!` entry of `allow`, names this peer (`address:port`) for any of the volumes."""
+        address = peer.rpartition(":")[0]
+        return any(
+            matches(address, listed(self.reject.get(volume, ())))
+            or not matches(address, ("*", *listed(self.allow.get(volume, ()))))
+            for volume in volumes
+        )
+
     def ineffective(self, volumes: Collection[str]) -> list[str]:
         """Return a warning for each rule that cannot take effect on a server with these volumes below it."""
         found = [

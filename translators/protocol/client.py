@@ -167,7 +167,7 @@ class Client(Translator):
     )
     reconnect_interval: float = option(kinds.duration(0.001), default=3.0, help="seconds between attempts to connect")
     username: str | None = option(kinds.text, default=None, help="for servers that ask for a login")
-    password: str | None = option(kinds.text, default=None, help="the password of `username`")
+    password: str | None = option(kinds.text, default=None, secret=True, help="the password of `username`")
     send_gids: bool = option(kinds.boolean, default=True, help="send the caller's supplementary groups")
     strict_locks: bool = option(
         kinds.boolean, default=True, help="after a reconnect, fail every use of a file that held fcntl locks"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import ClassVar
@@ -22,14 +23,17 @@ from volgraph.graph import (
     ReplyFuture,
     State,
     Translator,
+    Types,
     children_first,
     fail,
     option,
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.network import Connection, Listener, Receiver, Resolver
+from volgraph.graph.redaction import secret_options
+from volgraph.volspec import SpecError, parse
 
-from .auth import Patterns, Rules, no_effect
+from .auth import SECURITY, Patterns, Rules, no_effect
 from .certificates import CA_LIST, OWN_CERT, PRIVATE_KEY, SHOWN_PASSWORD, UNUSED, is_local, missing_files, tls_context
 from .session import Session
 from .wire import dicts, rpc
@@ -49,6 +53,7 @@ RESOLVE_SECONDS = 5.0
 """Time limit for resolving the host names in the address rules."""
 REPLY_ROOM = 64 * 1024
 """How much a reply may hold besides the bytes that were read."""
+_PARAMETER = r"\$\{([^}\s]+)\}"
 
 
 @attrs.define(eq=False, repr=False)
@@ -118,7 +123,7 @@ class Server(Translator):
         kinds.words(), key="auth.login.*.allow", help="users that may attach to the volume *, with their passwords"
     )
     auth_password: Mapping[str, str] = option(
-        kinds.text, key="auth.login.*.password", help="the password of the user *"
+        kinds.text, key="auth.login.*.password", secret=True, help="the password of the user *"
     )
     strict_auth_accept: bool = option(
         kinds.boolean, default=False, help="an allowed address is not enough: each client needs a login, too"
@@ -209,7 +214,7 @@ class Server(Translator):
         )
 
     def problems(self) -> Sequence[tuple[str | None, str, str]]:
-        below = {node.name for node in children_first(self)} - {self.name}
+        below = self._volume_names()
         found: list[tuple[str | None, str, str]] = []
         for named, key in ((self.auth, "addr"), (self.auth_login, "login")):
             for name in named:
@@ -220,7 +225,7 @@ class Server(Translator):
 
     def warnings(self) -> Sequence[str]:
         rules = self._configured_rules()
-        found = rules.ineffective({node.name for node in children_first(self) if node is not self})
+        found = [*rules.ineffective(self._volume_names()), *self._published_secrets()]
         found += rules.mistakes([child.name for child in self.children])
         shown = self.auth_password and not self.ssl_enabled and not is_local(self.bind_address)
         if self.ssl_enabled:
@@ -392,12 +397,54 @@ class Server(Translator):
             raise fail(errno.EUSERS, f"{CLIENTS_MAX} clients are attached already, as many as this server takes")
         return volume
 
-    def spec(self, key: str) -> str:
-        """The spec that clients get under a key. ENOENT EFBIG."""
+    def spec(self, key: str, peer: str | None = None) -> str:
+        """Return the spec that clients get under a key. ENOENT EFBIG.
+
+        EACCES if the spec contains a secret and the address rules exclude `peer` from a volume that it names. A spec
+        that names no volume of this server is withheld from the addresses that any rule excludes.
+        """
         filename = self.volume_filenames.get(key, self.volume_filename)
         if filename is None:
             raise fail(errno.ENOENT, key)
-        spec = Path(filename).read_text(encoding="utf-8", errors="surrogateescape")
-        if len(spec) > SPEC_BYTES_MAX:
-            raise fail(errno.EFBIG, key)
+        spec = _read_spec(filename)
+        volumes = self._volume_names()
+        if peer is not None and self._rules.excludes(peer, volumes):
+            has_secret, named = _inspect(spec)
+            if has_secret and self._rules.excludes(peer, named & volumes or volumes):
+                raise fail(errno.EACCES, key)
         return spec
+
+    def _volume_names(self) -> set[str]:
+        return {node.name for node in children_first(self) if node is not self}
+
+    def _published_secrets(self) -> Iterator[str]:
+        """Yield a warning for each client spec that contains a secret."""
+        for filename in dict.fromkeys(filter(None, (self.volume_filename, *self.volume_filenames.values()))):
+            with suppress(OSError):  # the file may exist only on the machine that runs the server
+                if Path(filename).is_file() and _inspect(_read_spec(filename))[0]:
+                    yield (
+                        f"{SECURITY}: volume-filename {Path(filename).name} contains a password, and clients can"
+                        " fetch it without a login: write ${password} there, and give clients --set password=VALUE"
+                    )
+
+
+def _read_spec(filename: str) -> str:
+    with open(filename, encoding="utf-8", errors="surrogateescape") as file:
+        spec = file.read(SPEC_BYTES_MAX + 1)
+    if len(spec) > SPEC_BYTES_MAX:
+        raise fail(errno.EFBIG, filename)
+    return spec
+
+
+def _inspect(text: str) -> tuple[bool, set[str]]:
+    """Return whether a client spec contains a secret, and the remote volumes that it names.
+
+    A value that consists of parameters is no secret, because the client supplies it.
+    """
+    try:
+        spec = parse(text, dialect="1.3", params={name: f"${{{name}}}" for name in re.findall(_PARAMETER, text)})
+    except SpecError:
+        return "password" in text, set()
+    types = Types(None)
+    has_secret = any(re.sub(_PARAMETER, "", each.value.text) for each in secret_options(spec, types))
+    return has_secret, {volume.option_map.get("remote-subvolume", "") for volume in spec.volumes.values()}

@@ -11,6 +11,7 @@ from typing import Any
 
 from volgraph.graph import Graph, Option, Translator, Types, options_of, render
 from volgraph.graph.options import nearest
+from volgraph.graph.redaction import secret_options
 from volgraph.graph.registry import also_declared
 from volgraph.volspec import Spec, SpecError
 
@@ -103,7 +104,7 @@ async def show(args: argparse.Namespace) -> int:
     if args.format in ("vol", "yaml"):
         spec = await read(args, args.spec)
         print(spec.to_vol() if args.format == "vol" else spec.to_yaml(), end="")
-        if any("password" in option for volume in spec.volumes.values() for option in volume.option_map):
+        if any(secret_options(spec, Types(plugins(args)))):
             print(f"{args.spec}: warning: {HAS_PASSWORD}", file=sys.stderr)
         return 0
     top = (await linked(args, args.spec, serve=True)).top

@@ -1,7 +1,9 @@
 """Which clients may attach to a served volume, and which calls are answered before. In virtual time."""
 
 import errno
+from contextlib import nullcontext
 from pathlib import Path
+from typing import Any
 
 import anyio
 import pytest
@@ -148,6 +150,47 @@ def test_a_spec_is_handed_out_under_its_key(backend: str, tmp_path: Path) -> Non
             await fetch_spec(network, "server", "special", PORT)
 
     in_a_world(test, backend, volume_filename=str(common), volume_filenames={"special": str(special)})
+
+
+def client_spec(directory: Path, password: str, volume: str = "brick") -> Path:
+    path = directory / "client.vol"
+    path.write_text(
+        "volume c\n type protocol/client\n option remote-host server\n"
+        f" option remote-subvolume {volume}\n option username anna\n option password {password}\nend-volume\n"
+    )
+    return path
+
+
+@pytest.mark.parametrize("rules", [{"auth_reject": {"brick": "stranger"}}, {"auth": {"brick": "*,!stranger"}}])
+@pytest.mark.parametrize(
+    ("password", "volume", "withheld"),
+    [
+        ("hunter2", "brick", True),
+        ("hunter2", "elsewhere", True),
+        ('"hunter2', "brick", True),  # does not parse
+        ("${password}", "brick", False),
+    ],
+)
+def test_a_rejected_address_gets_no_spec_with_a_password(
+    backend: str, tmp_path: Path, rules: dict[str, Any], password: str, volume: str, withheld: bool
+) -> None:
+    path = client_spec(tmp_path, password, volume)
+
+    async def test(world: World) -> None:
+        assert password in (await fetch_spec(world.network.at("client"), "server", "any", PORT)).text
+        with fails(errno.EACCES) if withheld else nullcontext():
+            await fetch_spec(world.network.at("stranger"), "server", "any", PORT)
+
+    in_a_world(test, backend, volume_filename=str(path), **rules)
+    warnings = Server("s", (Memory("brick"),), volume_filenames={"id": str(path)}, **rules).warnings()
+    assert any(each.startswith("SECURITY: volume-filename client.vol") for each in warnings) is withheld
+
+
+def test_a_rule_for_another_volume_does_not_withhold_a_spec(backend: str, tmp_path: Path) -> None:
+    path = client_spec(tmp_path, "hunter2", "own")
+    server = Server("s", (Memory("own"), Memory("other")), auth_reject={"other": "10.*"}, volume_filename=str(path))
+
+    assert "hunter2" in server.spec("any", "10.0.0.1:49152")
 
 
 def test_a_server_without_a_spec_answers_enoent(backend: str) -> None:

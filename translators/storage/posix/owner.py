@@ -13,6 +13,7 @@ from contextlib import suppress
 
 from volgraph.graph.disk import Disk
 from volgraph.graph.lazy_attrs import define
+from volgraph.graph.redaction import redacted
 
 from ..name_rules import RESERVED_IN_ROOT
 
@@ -145,7 +146,7 @@ class Owner:
             self.disk.close(fd)
 
     def _write(self, clean: bool) -> None:
-        command = " ".join([*map(_program, sys.argv[:1]), *sys.argv[1:]])[:_COMMAND_MAX].replace("\n", " ")
+        command = " ".join([*map(_program, sys.argv[:1]), *redacted(sys.argv[1:])])[:_COMMAND_MAX].replace("\n", " ")
         marks = f"clean {clean:d}\nsuspect {self.suspect:d}\nswept {self.swept:d}\n"
         where = f"host {os.uname().nodename}\ndoor {self.has_door:d}\n"
         since = f"boot {self.disk.boot_id()}\nmounting {self.disk.mounting_id(self.fd)}\n"
