@@ -24,7 +24,7 @@ from tests.interop.volfiles import heal_daemon_volfile, replicate_volfile
 from volgraph.graph import ROOT_LOC, Call, State, XattropKind
 from volgraph.graph.missed import MISSED_KEY, UNKNOWN, Missed, copy_tag, pack
 from volgraph.translators import Afr, Client
-from volgraph.translators.cluster.afr.changelog import MOVED_SUFFIX, Kind, packed
+from volgraph.translators.cluster.afr.changelog import Field, Kind, packed
 
 pytestmark = [pytest.mark.interop, pytest.mark.anyio]
 
@@ -66,7 +66,7 @@ class Pair:
 
     def counters_of_glusterfs(self) -> list[str]:
         """What its healer takes back. What we say of moves, on the objects that moved, it does not know."""
-        return [mark for mark in self.marks() if MOVED_SUFFIX not in mark and " xattrop " not in mark]
+        return [mark for mark in self.marks() if Field.MOVED.value not in mark and " xattrop " not in mark]
 
     def listed_names(self) -> list[Path]:
         """The names that a brick has on record, as another copy missed them. What GlusterFS is about to delete lies

@@ -18,10 +18,10 @@ from ..healing.distributed import leads_to
 def marks_of_parts(graph: Graph, copy: str) -> list[str]:
     """The keys by which the mirrors above a copy mark a file there that is not complete."""
     from volgraph.translators import Afr
-    from volgraph.translators.cluster.afr.changelog import incomplete_key
+    from volgraph.translators.cluster.afr.changelog import Field
 
     above = [afr for afr in graph.find(Afr) if any(each.name == copy for each in children_first(afr)[:-1])]
-    return [incomplete_key(afr.name) for afr in above]
+    return [Field.INCOMPLETE.key(afr.name) for afr in above]
 
 
 @define

@@ -24,7 +24,7 @@ from volgraph.graph import (
     fail,
 )
 
-from .changelog import Keys, incomplete_key, milestone_keys
+from .changelog import DEFAULT_DIRTY_KEY, Field, Keys
 from .changes.contents import ContentChanges
 from .changes.names import NameChanges
 from .changes.open_transactions import OpenTransactions
@@ -114,27 +114,9 @@ class Assembly(ReplicaSet):
             raise fail(errno.EINVAL, f"{self.name}: an afr below it has the same name, and would share its locks")
 
     def _keys(self) -> Keys:
-        own = f"trusted.afr.{self.name}"
-        return Keys(
-            pending=tuple(f"trusted.afr.{name}" for name in self.pending_names or [c.name for c in self.children]),
-            dirty=self.dirty_key or (f"{own}.dirty" if self.afrs_below else "trusted.afr.dirty"),
-            own_dirty=f"{own}.volgraph-names.dirty",
-            identity=f"{own}.volgraph-id",
-            milestones=milestone_keys(self.name, len(self.children)),
-            passed_without=f"{own}.without.volgraph-id",
-            copies=f"{own}.copies.volgraph-id",
-            compared=f"{own}.compared.volgraph-id",
-            history=f"{own}.history.volgraph-id",
-            versions=f"{own}.versions.volgraph-id",
-            filling=f"{own}.filling.volgraph-id",
-            replaced=f"{own}.replaced.volgraph-id",
-            farewells=f"{own}.farewells.volgraph-id",
-            used=f"{own}.used.volgraph-id",
-            wanted=f"{own}.wanted.volgraph-id",
-            lost_power=f"{own}.lost-power.volgraph-id",
-            incomplete=incomplete_key(self.name),
-            arbiters=frozenset((len(self.children) - 1,) if self.arbiter_count else ()),
-        )
+        pending = tuple(map(Field.PENDING.key, self.pending_names or [child.name for child in self.children]))
+        dirty = self.dirty_key or (Field.DIRTY.key(self.name) if self.afrs_below else DEFAULT_DIRTY_KEY)
+        return Keys.of(self.name, pending, dirty, frozenset((len(self.children) - 1,) if self.arbiter_count else ()))
 
     async def stop(self) -> None:
         self.transactions.stop()

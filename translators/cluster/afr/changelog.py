@@ -29,8 +29,8 @@ the number is taken off when the counters are read (`Record.read`). So what is l
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from enum import IntEnum
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
+from enum import Enum, IntEnum
 from operator import sub
 
 import attrs
@@ -38,11 +38,10 @@ import attrs
 from volgraph.graph import Iatt, Xdata
 from volgraph.graph.keys import SETTLE_KEY
 from volgraph.graph.lazy_attrs import define, frozen
-from volgraph.translators.storage.heal_index import DIRTY, MILESTONE_SUFFIX, index_of
+from volgraph.translators.storage.heal_index import AFR_PREFIX, DIRTY, ID_SUFFIX, MILESTONE_SUFFIX, index_of
 from volgraph.translators.storage.heal_index import STANDS_IN as STANDS_IN
 
 COUNTERS = struct.Struct(">3I")
-MOVED_SUFFIX = ".volgraph-moved"
 ZEROS = bytes(COUNTERS.size)
 STANDS_IN_COUNT: int = COUNTERS.unpack(STANDS_IN)[0]
 MADE_WHOLE = 1 << 16
@@ -137,12 +136,59 @@ def highest(replicas: Iterable[Xdata | None]) -> dict[str, bytes]:
     return merged
 
 
-def incomplete_key(afr: str) -> str:
-    return f"trusted.afr.{afr}.volgraph-incomplete"
+class Field(Enum):
+    """What an xattr of afr holds. Its key is `trusted.afr.`, a name, and this suffix.
+
+    The name is that of a replica for `PENDING` and `MOVED`, and that of the afr otherwise.
+    """
+
+    PENDING = ""
+    MOVED = ".volgraph-moved"
+    DIRTY = ".dirty"
+    SPARE_DIRTY = ".volgraph-changes.dirty"
+    NAMES_DIRTY = ".volgraph-names.dirty"
+    INCOMPLETE = ".volgraph-incomplete"
+    GENERATION = MILESTONE_SUFFIX
+    IDENTITY = ID_SUFFIX
+    # Further keys on each root. They end like the identity, so that bricks do not take them for counters.
+    COMPARED = f".compared{ID_SUFFIX}"
+    COPIES = f".copies{ID_SUFFIX}"
+    FAREWELLS = f".farewells{ID_SUFFIX}"
+    FILLING = f".filling{ID_SUFFIX}"
+    HISTORY = f".history{ID_SUFFIX}"
+    LOST_POWER = f".lost-power{ID_SUFFIX}"
+    PASSED_WITHOUT = f".without{ID_SUFFIX}"
+    REPLACED = f".replaced{ID_SUFFIX}"
+    USED = f".used{ID_SUFFIX}"
+    VERSIONS = f".versions{ID_SUFFIX}"
+    WANTED = f".wanted{ID_SUFFIX}"
+
+    def key(self, name: str) -> str:
+        return f"{AFR_PREFIX}{name}{self.value}"
+
+
+DEFAULT_DIRTY_KEY = "trusted.afr.dirty"
+_LONGEST_FIRST = sorted(Field, key=lambda field: -len(field.value))
+
+
+def parse_key(key: str, siblings: Container[str] = ()) -> tuple[str, Field] | None:
+    """Split an xattr key into its name and field. Return None if it does not belong to afr.
+
+    Names may contain dots, so `trusted.afr.a.history.volgraph-id` is the history of mirror `a` if its identity is among
+    the `siblings`, the other keys of the same root. Otherwise it is the identity of mirror `a.history`.
+    """
+    if key == DEFAULT_DIRTY_KEY:
+        return "", Field.DIRTY
+    for field in _LONGEST_FIRST:
+        name = key.removeprefix(AFR_PREFIX).removesuffix(field.value)
+        needs_identity = field is not Field.IDENTITY and field.value.endswith(ID_SUFFIX)
+        if name and key == field.key(name) and (not needs_identity or Field.IDENTITY.key(name) in siblings):
+            return name, field
+    return None
 
 
 def milestone_keys(name: str, children: int) -> tuple[str, ...]:
-    return tuple(f"trusted.afr.{name}.{place}{MILESTONE_SUFFIX}" for place in range(children))
+    return tuple(Field.GENERATION.key(f"{name}.{place}") for place in range(children))
 
 
 @frozen
@@ -201,9 +247,37 @@ class Keys:
     beside_own_mark: dict[str, bytes] = attrs.field(init=False)
     """The usual pre-op for names, which also reads `own_dirty`. A brick of GlusterFS would store that key."""
 
+    @classmethod
+    def of(cls, afr: str, pending: tuple[str, ...], dirty: str, arbiters: frozenset[int] = NOBODY) -> Keys:
+        """Return the keys of an afr.
+
+        A replica may be named so that its pending key is the `dirty` key. Bricks may already hold blame under it, so it
+        is the dirty flag that moves.
+        """
+        return cls(
+            pending=pending,
+            dirty=Field.SPARE_DIRTY.key(afr) if dirty in pending else dirty,
+            own_dirty=Field.NAMES_DIRTY.key(afr),
+            identity=Field.IDENTITY.key(afr),
+            milestones=milestone_keys(afr, len(pending)),
+            passed_without=Field.PASSED_WITHOUT.key(afr),
+            copies=Field.COPIES.key(afr),
+            compared=Field.COMPARED.key(afr),
+            history=Field.HISTORY.key(afr),
+            versions=Field.VERSIONS.key(afr),
+            filling=Field.FILLING.key(afr),
+            replaced=Field.REPLACED.key(afr),
+            farewells=Field.FAREWELLS.key(afr),
+            used=Field.USED.key(afr),
+            wanted=Field.WANTED.key(afr),
+            lost_power=Field.LOST_POWER.key(afr),
+            incomplete=Field.INCOMPLETE.key(afr),
+            arbiters=arbiters,
+        )
+
     @moved.default
     def _of_moves(self) -> tuple[str, ...]:
-        return tuple(f"{name}{MOVED_SUFFIX}" for name in self.pending)
+        return tuple(f"{name}{Field.MOVED.value}" for name in self.pending)
 
     @asked.default
     def _of_counters(self) -> dict[str, int]:

@@ -14,6 +14,7 @@ from volgraph.graph import options as kinds
 from volgraph.graph.registry import USE_GLUSTERFS
 
 from ..file_names import why_it_misleads
+from .changelog import Field, parse_key
 from .healing.resolving import FORMS, Policy
 from .verdict import Quorum, quorum_of, risks_of
 from .wanted_copies import WantedCopies
@@ -220,6 +221,9 @@ class AfrSettings(Translator):
             return ["nothing is mirrored, as it has one copy only: name a second volume in its line subvolumes"]
         # All programs of a machine reach the same disks of it, so only servers can be reached one without the other.
         found = risks_of(self.asked_quorum) if any(node.remote for node in children_first(self)) else []
+        for name in self.pending_names or [child.name for child in self.children]:
+            if parse_key(Field.PENDING.key(name)) != (name, Field.PENDING):
+                found.append(f"the replica name '{name}' ends like a key of afr: choose another name for a new mirror")
         with suppress(ValueError):  # another line says what is wrong with the option
             found += filter(None, (why_it_misleads(pattern) for pattern, _ in self.wanted_copies.rules))
             if self.wanted_copies.of(b"") == 1:  # this name fits no pattern but `*`

@@ -61,9 +61,15 @@ class Unfilled:
         """None: there is no mark."""
         if not isinstance(value, (bytes, bytearray, memoryview)) or not value:
             return None
-        word, began, *names = bytes(value).split(SEPARATOR)
+        word, _, rest = bytes(value).partition(SEPARATOR)
+        began, *names = rest.split(SEPARATOR)
         sources = tuple(name.decode("utf-8", "surrogateescape") for name in names)
-        return cls(sources, int(began) if began.isdigit() else 0, word in (ALL_OWED, BEHIND), word == BEHIND)
+        return cls(
+            sources,
+            int(began) if began.isdigit() and len(began) < 20 else 0,
+            word in (ALL_OWED, BEHIND),
+            word == BEHIND,
+        )
 
     def is_behind_only(self, name: str) -> bool:
         """Does the copy miss nothing but changes that the one of this name had?"""

@@ -18,18 +18,14 @@ import anyio.lowlevel
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Translator
 from volgraph.graph.lazy_attrs import frozen
 from volgraph.graph.whole_listing import NO_FILES
+from volgraph.translators.storage.heal_index import AFR_PREFIX
 
+from ..changelog import Field, parse_key
 from ..reads.listing import list_all
 from ..replica_set import ReplicaSet
 from .identities import NO_ID, Identity
+from .left_out import unpacked
 
-PREFIX, IDS, COPIES = "trusted.afr.", ".volgraph-id", ".copies.volgraph-id"
-NO_IDS = (
-    COPIES,
-    *(f".{note}{IDS}" for note in ("compared", "filling", "wanted", "history", "replaced", "used", "versions")),
-    *(f".{note}{IDS}" for note in ("farewells", "without")),
-)
-"""Keys with these endings hold something else."""
 POOL_PREFIX = "trusted.volgraph.disk."
 COUNTED_MAX = 10_000
 """More files than that are not counted, as a person waits."""
@@ -77,7 +73,7 @@ async def foreign(afr: ReplicaSet, child: int, others: Collection[int]) -> Forei
     theirs = await _ids(afr, child)
     ours = [ids for other in others for ids in (await _ids(afr, other)).values()]
     known = {each for ids in ours for each in (ids.own, *ids.everyone)} - {NO_ID}
-    strange = [key for key, ids in theirs.items() if known.isdisjoint((ids.own, *ids.everyone))]
+    strange = [name for name, ids in theirs.items() if known.isdisjoint((ids.own, *ids.everyone))]
     pool, pool_id = "", ""
     if not theirs:
         pools_here = {each for other in others for each in (await _pools(afr, other)).items()}
@@ -87,10 +83,9 @@ async def foreign(afr: ReplicaSet, child: int, others: Collection[int]) -> Forei
     count = await count_files(afr, child)
     if count is None:
         return None
-    name = strange[0].removeprefix(PREFIX).removesuffix(IDS) if strange else ""
+    name = strange[0] if strange else ""
     xattrs = await _xattrs(afr.children[child], afr)
-    keys = bytes(xattrs.get(f"{PREFIX}{name}{COPIES}", b"")).decode(errors="replace").split("\0")
-    copies = tuple(key.removeprefix(PREFIX) for key in keys if key)
+    copies = tuple(key.removeprefix(AFR_PREFIX) for key in unpacked(xattrs.get(Field.COPIES.key(name))))
     source_files, source = max([(await count_files(afr, other) or 0, afr.children[other].name) for other in others])
     return Foreign(name, pool, pool_id, copies, count, source, source_files)
 
@@ -101,14 +96,13 @@ async def _xattrs(node: Translator, afr: ReplicaSet) -> Mapping[str, bytes]:
 
 
 async def _ids(afr: ReplicaSet, child: int) -> dict[str, Identity]:
-    """The ids on a child's root, by key. There are several if the child has been in several mirrors, one above the
-    other or one after the other."""
-    found = {
-        key: Identity.read(value)
-        for key, value in (await _xattrs(afr.children[child], afr)).items()
-        if key.startswith(PREFIX) and key.endswith(IDS) and not key.endswith(NO_IDS)
-    }
-    return {key: ids for key, ids in found.items() if ids is not None and ids.everyone}
+    """The ids on a child's root, by the name of the mirror. There are several if the child has been in several mirrors,
+    one above the other or one after the other."""
+    xattrs = await _xattrs(afr.children[child], afr)
+    siblings = {*xattrs, afr.copies.keys.identity}  # a new disk gets other keys of this mirror before its identity
+    parsed = [(parse_key(key, siblings), value) for key, value in xattrs.items()]
+    found = {key[0]: Identity.read(value) for key, value in parsed if key is not None and key[1] is Field.IDENTITY}
+    return {name: ids for name, ids in found.items() if ids is not None and ids.everyone}
 
 
 async def _pools(afr: ReplicaSet, child: int) -> dict[str, str]:

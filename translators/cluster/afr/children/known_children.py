@@ -23,7 +23,6 @@ from functools import partial
 from typing import Any, TypeAlias
 
 import anyio
-import attrs
 
 from volgraph.graph import (
     ROOT_GFID,
@@ -45,7 +44,7 @@ from volgraph.graph.keys import SUSPECT_KEY
 from volgraph.translators.cluster.synced_root import INTERNAL_PID, NEVER_SYNCED, REFUSALS
 from volgraph.translators.storage.heal_index import COUNT_KEY, COUNT_VALUE
 
-from ..changelog import milestone_keys
+from ..changelog import Keys, milestone_keys
 from ..replica_set import ReplicaSet
 from .filling import Filling
 from .identities import (
@@ -333,14 +332,15 @@ class KnownChildren:
             return False
         keys = known_keys(self._keys_of_spec, self._copies_on_root.values())
         if renamed := keys != afr.copies.keys.pending and not afr.pending_names:
-            afr.copies.keys = attrs.evolve(afr.copies.keys, pending=keys)
+            self._use_pending_keys(keys)
         self._places = Places.of(afr.copies.keys.pending, self._copies_on_root[child])
         if self._places.order:
-            milestones = milestone_keys(afr.name, len(self._places.order))
-            afr.copies.keys = attrs.evolve(
-                afr.copies.keys, pending=(*afr.copies.keys.pending, *self._places.others), milestones=milestones
-            )
+            self._use_pending_keys((*afr.copies.keys.pending, *self._places.others))
         return renamed or bool(self._places.order)
+
+    def _use_pending_keys(self, pending: tuple[str, ...]) -> None:
+        copies = self._afr.copies
+        copies.keys = Keys.of(self._afr.name, pending, copies.keys.dirty, copies.keys.arbiters)
 
     def _learn_who_was_forgotten(self) -> None:
         """No root lists a copy any more that a person has taken out through another program. One that the spec leaves
