@@ -397,7 +397,7 @@ def standing(
         return weight(group.intersection(took_part)), weight(group)
 
     holders = {
-        iatt.gfid: frozenset(child for child in found if found[child].gfid == iatt.gfid) & copies[iatt.gfid].keys()
+        iatt.gfid: frozenset(child for child in copies[iatt.gfid] if child in found and found[child].gfid == iatt.gfid)
         for iatt in found.values()
     }
     right = {gfid: knowing(copies[gfid], majority) & frozenset(voters) for gfid in holders}

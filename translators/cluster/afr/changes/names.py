@@ -400,7 +400,28 @@ class NameChanges:
 
         `emptied` is the directory that is removed or replaced, if there is one: no other change may touch a name in it
         meanwhile. `seen` are the objects that the caller expects at the names, if it removes or moves something.
+
+        An entry that was added out of band may exist only on a replica that is blamed for other entries. A lookup shows
+        it, but the good replicas cannot remove or move it. Then the entry is healed and the change is retried.
         """
+        try:
+            return await self._change(touched, emptied, seen, fop, call, args)
+        except FileNotFoundError as error:
+            if seen is None or is_outcome_unknown(error) or self._afr.copies.all_good(touched[0].parent):
+                raise
+            if not await self._settle(touched[:1]):
+                raise
+        return await self._change(touched, emptied, seen, fop, call, args)
+
+    async def _change(
+        self,
+        touched: Sequence[Loc],
+        emptied: Loc | None,
+        seen: bytes | None,
+        fop: Callable[..., Awaitable[R]],
+        call: Call,
+        args: Sequence[Any],
+    ) -> Change[R]:
         first, last = touched[0], touched[-1]
         directory, names = last.parent, SomeNames((first.name, last.name))
         asks = None if seen is None else {STOOD_KEY: seen}
@@ -458,15 +479,18 @@ class NameChanges:
             if one and other and one.isdisjoint(other):
                 await afr.healer.heal_now(gfid)
 
-    async def _settle(self, touched: Sequence[Loc]) -> None:
+    async def _settle(self, touched: Sequence[Loc]) -> bool:
         """The change needs a copy that has missed names here: the others are no quorum, or have missed some, too. So
-        the copies have to agree about these names first. Otherwise one would make the change, and another refuse it."""
+        the copies have to agree about these names first. Otherwise one would make the change, and another refuse it.
+        Returns whether anything was healed."""
+        healed = False
         for loc in touched:
             outcomes = await look(self._afr, self._afr.copies.own_call(), Loc(parent=loc.parent, name=loc.name))
             if disagree(outcomes):
                 # A directory has one place only, so its other name has to be settled with it.
                 is_dir = any(each.value is not None and each.value.iatt.is_dir for each in outcomes.values())
-                await self._afr.healer.settle(loc.parent, b"" if is_dir else loc.name, frees=True)
+                healed |= await self._afr.healer.settle(loc.parent, b"" if is_dir else loc.name, frees=True)
+        return healed
 
     async def _change_alone(
         self,

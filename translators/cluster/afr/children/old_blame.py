@@ -5,10 +5,10 @@ from __future__ import annotations
 import anyio.lowlevel
 
 from volgraph.graph import ROOT_GFID, Loc, Translator, XattropKind
-from volgraph.graph.whole_listing import entries_of
 
 from ..changelog import Record, taken_back
 from ..copies import Copies
+from ..reads.listing import entries_if_present
 
 
 async def take_back_blame(copies: Copies, disk: Translator) -> None:
@@ -16,7 +16,7 @@ async def take_back_blame(copies: Copies, disk: Translator) -> None:
     keys, call, directories = copies.keys, copies.own_call(), [ROOT_GFID]
     while directories:
         await anyio.lowlevel.checkpoint()  # else other tasks would not run while a brick answers at once
-        for entry in await entries_of(disk, call.with_xdata(dict(keys.asked)), directories.pop(), True):
+        for entry in await entries_if_present(disk, call.with_xdata(dict(keys.asked)), directories.pop()):
             if entry.iatt is not None and entry.iatt.is_dir:
                 directories.append(entry.iatt.gfid)
             elif entry.iatt is not None:

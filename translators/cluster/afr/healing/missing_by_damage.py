@@ -88,9 +88,11 @@ async def _damaged_in(afr: ReplicaSet, directory: Gfid, child: int) -> set[Gfid]
     names = [name for name, copies in (await missed_by_copies(afr, call, directory)).items() if child in copies]
     for name in names if len(names) <= LOOKED_AT_MAX else ():
         outcomes = await look(afr, call, Loc(parent=directory, name=name))
-        here = outcomes.pop(child)
+        if (here := outcomes.pop(child, None)) is None:
+            return set()  # it has gone offline
         gfids = {outcome.value.iatt.gfid for outcome in outcomes.values() if outcome.value is not None}
-        errors = [here.errno, *[(await look(afr, call, Loc(gfid)))[child].errno for gfid in gfids]]
+        by_gfid = [await look(afr, call, Loc(gfid)) for gfid in gfids]
+        errors = [here.errno, *(each[child].errno for each in by_gfid if child in each)]
         if DAMAGED.isdisjoint(errors):  # has it what it could not move to a damaged name?
             others.append(here.value.iatt.gfid if here.value is not None and not gfids else None)
         else:

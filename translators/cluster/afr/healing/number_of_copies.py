@@ -22,7 +22,7 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Fd, Gfid, Translator
 from volgraph.graph.lazy_attrs import define
 
 from ..changelog import Kind, Record
-from ..reads.listing import HIDDEN, entries_of
+from ..reads.listing import HIDDEN, entries_if_present
 from ..replica_set import ReplicaSet
 from .examining import contents_seem_alike
 from .healing import Healing, NotNow
@@ -96,7 +96,7 @@ class NumberOfCopies:
         call = self._afr.copies.own_call().with_xdata(dict(keys.asked))
         while directories:
             await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
-            for entry in await entries_of(child, call, directories.pop(), attributes=True):
+            for entry in await entries_if_present(child, call, directories.pop()):
                 if entry.iatt is None or entry.name.startswith(HIDDEN):
                     continue
                 if entry.iatt.is_dir:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 
-from volgraph.graph import Call, Gfid, Iatt, Loc, Translator
+from volgraph.graph import Call, Entry, Gfid, Iatt, Loc, Translator
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.whole_listing import entries_of as entries_of
 
@@ -63,4 +63,14 @@ async def attributes_of(child: Translator, call: Call, loc: Loc) -> Iatt | None:
     except OSError as error:
         if error.errno == errno.ENODATA:
             return None
+        raise
+
+
+async def entries_if_present(child: Translator, call: Call, gfid: Gfid) -> list[Entry]:
+    """List a directory with attributes, for a walk of the tree. Return nothing if it has been removed meanwhile."""
+    try:
+        return await entries_of(child, call, gfid, attributes=True)
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ESTALE):
+            return []
         raise
