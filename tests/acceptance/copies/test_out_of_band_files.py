@@ -1,5 +1,8 @@
 """Files that were put on the bricks, or changed there, out of band."""
 
+import os
+import struct
+
 import anyio
 import pytest
 
@@ -34,3 +37,15 @@ def test_an_entry_that_only_a_blamed_replica_has_can_be_changed(a, b, change, le
             assert sorted(await vol.listdir("/")) == left
 
     anyio.run(main)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root may set capabilities")
+def test_a_file_that_was_renamed_on_one_brick_keeps_its_capability(a, b):
+    with volgraph.open_sync(mirror(a, b)) as vol:
+        vol.write_bytes("/ping", b"program")
+        vol.setxattr("/ping", "security.capability", struct.pack("<5I", 0x02000001, 1 << 13, 0, 0, 0))
+    (b / "ping").rename(b / "ping.old")
+    with volgraph.open_sync(mirror(a, b)) as vol:
+        assert vol.heal(verify=True).clean
+    files = [brick / name for brick in (a, b) for name in ("ping", "ping.old")]
+    assert [file for file in files if "security.capability" not in os.listxattr(file)] == []

@@ -47,7 +47,7 @@ from .examining import (
     other_attributes,
 )
 from .healing import AfterOthers, Healing, NotNow
-from .keeping import keep_bytes_beside
+from .keeping import CAPABILITY, keep_bytes_beside, set_attributes
 from .later_writes import was_written_later
 from .notes import keep_keys_from_above
 from .renamed_files import require_same_name
@@ -59,9 +59,6 @@ from .unreadable import is_disk
 R = TypeVar("R")
 P = ParamSpec("P")
 
-CAPABILITY = "security.capability"
-"""The extended attribute that lets a program do more than its caller may. Each write and each change of owner removes
-it."""
 LOCKED_SECONDS = 0.05
 """After this time a long copy lets clients make the changes that wait."""
 UNLIKE_ENOUGH, UNSEEN_MAX = 4, 64
@@ -557,22 +554,8 @@ async def _require_same_object(healing: Healing) -> None:
 
 
 async def _copy_attributes(healing: Healing, source: int, sink: int) -> None:
-    """Make the attributes of a sink those of the source. The capabilities come last, because a new owner removes
-    them."""
+    """Make the attributes of a sink those of the source."""
     wanted, present = xattrs_to_share(healing.afr.copies.keys, healing.xattrs[source], healing.xattrs[sink])
-    child, capability = healing.child(sink), wanted.pop(CAPABILITY, None)
-    for name in present.keys() - wanted.keys():
-        if name != CAPABILITY or capability is None:
-            await child.removexattr(healing.call, healing.loc, name)
-    changed = {name: value for name, value in wanted.items() if present.get(name) != value}
-    if changed:
-        await child.setxattr(healing.call, healing.loc, changed)
     iatt = healing.copies[source].iatt
-    new = NewAttributes(iatt.mode & 0o7777, iatt.uid, iatt.gid, None, iatt.atime_ns, iatt.mtime_ns)
-    if source in healing.stand_ins:  # it got no write, and so has the time of none
-        new.atime_ns = new.mtime_ns = None
-    if iatt.is_symlink:
-        new.mode = None
-    await child.setattr(healing.dated(iatt), healing.loc, new)
-    if capability is not None:
-        await child.setxattr(healing.call, healing.loc, {CAPABILITY: capability})
+    has_times = source not in healing.stand_ins  # else it got no write, and so has the time of none
+    await set_attributes(healing, sink, healing.loc, iatt, wanted, present, has_times)

@@ -11,7 +11,7 @@ import errno
 import os
 import stat
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 
 import anyio.lowlevel
@@ -27,6 +27,36 @@ from ..reads.listing import COPYING
 from .comparing import BLOCK_BYTES, PATH_MAX, own_xattrs
 from .healing import Healing
 from .versions import remember_versions
+
+CAPABILITY = "security.capability"
+"""The extended attribute that lets a program do more than its caller may. Each write and each change of owner removes
+it."""
+
+
+async def set_attributes(
+    healing: Healing,
+    child: int,
+    loc: Loc,
+    iatt: Iatt,
+    wanted: Mapping[str, bytes],
+    present: Mapping[str, bytes],
+    with_times: bool = True,
+) -> None:
+    """Give an object on one replica the owner, mode and times of `iatt`, and the xattrs `wanted` in place of `present`.
+
+    The capabilities come last, because a change of owner removes them.
+    """
+    node, call = healing.child(child), healing.call
+    for name in sorted(present.keys() - wanted.keys()):
+        await node.removexattr(call, loc, name)
+    if changed := {name: value for name, value in wanted.items() if name != CAPABILITY and present.get(name) != value}:
+        await node.setxattr(call, loc, changed)
+    new = NewAttributes(None if iatt.is_symlink else stat.S_IMODE(iatt.mode), iatt.uid, iatt.gid)
+    if with_times:
+        new.atime_ns, new.mtime_ns = iatt.atime_ns, iatt.mtime_ns
+    await node.setattr(healing.dated(iatt), loc, new)
+    if CAPABILITY in wanted:
+        await node.setxattr(call, loc, {CAPABILITY: wanted[CAPABILITY]})
 
 
 async def keep_name_beside(healing: Healing, child: int, name: bytes) -> bytes:
@@ -111,10 +141,7 @@ async def _copied(healing: Healing, child: int, parent: Loc, iatt: Iatt, new: Gf
         xattrs = own_xattrs(healing.afr.copies.keys, found.xdata or {})
         of_the_old = ("trusted.afr.", *KEPT_FROM_ABOVE)  # it speaks of the object with the old gfid
         wanted = {name: value for name, value in xattrs.items() if not name.startswith(of_the_old)}
-        if wanted:
-            await node.setxattr(call, Loc(new), wanted)
-        attributes = NewAttributes(stat.S_IMODE(iatt.mode), iatt.uid, iatt.gid, None, iatt.atime_ns, iatt.mtime_ns)
-        await node.setattr(call, Loc(new), attributes)
+        await set_attributes(healing, child, Loc(new), iatt, wanted, {})
         await node.fsync(call, Fd(new, os.O_RDWR), 0)
         yield unfinished
     except OSError:

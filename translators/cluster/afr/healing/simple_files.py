@@ -16,9 +16,10 @@ from volgraph.graph.lazy_attrs import frozen
 from ..changelog import Kind
 from ..verdict import conflict, later_than_accusers
 from .comparing import xattrs_to_share
-from .contents import CAPABILITY, PROGRAM_BITS
+from .contents import PROGRAM_BITS
 from .examining import may_hide_an_edit
 from .healing import Healing, lacking
+from .keeping import CAPABILITY
 
 BYTES_MAX = 64 << 10
 """Longer files are healed one by one."""
