@@ -7,6 +7,7 @@ import anyio.lowlevel
 import pytest
 
 import volgraph
+from tests.translators.cluster.served_tree import empty_tree
 from volgraph.graph import Gfid, Iatt, Stat
 from volgraph.testing import OK, REQUEST_LOST, Fated, run, simulated
 from volgraph.translators import Afr, Memory
@@ -75,3 +76,39 @@ def test_the_voters_for_an_entry_can_be_put_into_a_set():
     file = Iatt(Gfid(b"the file's gfid."), Stat(stat.S_IFREG | 0o644, 1))
     copies = {file.gfid: {0: Copy(file, Record([NONE, NONE]))}}
     assert {standing({0: file}, copies, [0, 1], None)} == {(file.gfid, frozenset([0]))}
+
+
+@pytest.mark.parametrize("background", [False, True])
+def test_a_replica_beyond_the_laggard_timeout_is_healed(background):
+    async def main():
+        async with empty_tree() as tree:
+            far = await tree.serve(Memory("far"))
+            await tree.open(Afr("m", [Memory("near"), far], laggard_timeout=0.005, self_heal_daemon=background))
+            tree.network.set_latency("client", "far", 0.03)
+            await tree.vol.mkdir("/d")
+            for number in range(20):
+                await tree.vol.write_bytes(f"/d/{number}", b"text")
+            assert tree.nodes["far"].image() != tree.nodes["m"].children[0].image()
+            if background:
+                for _ in range(30):  # as `keep` does
+                    await tree.vol.health()
+                    await anyio.sleep(1)
+            else:
+                assert (await tree.vol.heal()).clean
+            assert tree.nodes["far"].image() == tree.nodes["m"].children[0].image()
+
+    run(main, seed=1)
+
+
+def test_progress_counts_only_what_was_healed():
+    async def main():
+        a, b, c = (Fated(name, [Memory(f"{name}-disk")]) for name in "abc")
+        mirror, done = Afr("m", [a, b, c], self_heal_daemon=False), []
+        async with volgraph.open(mirror) as vol:
+            c.go_down()
+            await vol.write_bytes("/f", b"text")
+            mirror.crawler.listeners.append(lambda *_: done.append(mirror.crawler.at_work.done))
+            assert len((await mirror.heal()).pending) == 2
+            assert done == [0]
+
+    run(main, seed=1)

@@ -18,7 +18,9 @@ from __future__ import annotations
 import errno
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection, KeysView, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, KeysView, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
@@ -49,6 +51,11 @@ R = TypeVar("R")
 P = ParamSpec("P")
 
 log = logging.getLogger("volgraph.afr")
+
+POLL_SECONDS = 0.01
+
+_patient: ContextVar[Laggards | None] = ContextVar("patient", default=None)
+"""The afr whose children the current task waits for without a timeout."""
 
 
 def enough(answered: Mapping[int, int], before: Collection[int], good: Collection[int], quorum: Quorum) -> bool:
@@ -122,6 +129,29 @@ class Laggards:
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 
+    @contextmanager
+    def patiently(self) -> Iterator[None]:
+        """Fence no child for a call of the current task or its subtasks.
+
+        Heals run in this context. Otherwise a replica that is further away than the timeout could never be healed. A
+        blocking lock request is still withdrawn after the timeout, because another client's fence may keep that lock.
+        """
+        token = _patient.set(self)
+        try:
+            yield
+        finally:
+            _patient.reset(token)
+
+    @property
+    def is_patient(self) -> bool:
+        return _patient.get() is self
+
+    async def until_unfenced(self, seconds: float) -> None:
+        """Wait until no child is fenced, but at most `seconds`."""
+        deadline = self._clock.monotonic() + seconds
+        while self.fences and self._clock.monotonic() < deadline:
+            await self._clock.sleep(min(seconds, max(self.timeout, POLL_SECONDS)))
+
     def wait_policy(self, good: Callable[[], Collection[int]]) -> Wait | None:
         """How a transaction waits for the answers in each phase. None: until all have come. `good` returns the children
         whose copies are good."""
@@ -185,7 +215,7 @@ class Laggards:
                     withdraw()
                 self._leave_behind(answers)
                 break
-            if decided and deadline == math.inf:
+            if decided and deadline == math.inf and (withdraw is not None or not self.is_patient):
                 deadline = clock.monotonic() + self.timeout
             if await self._answer_or_fence(missing, deadline - clock.monotonic()):
                 continue
@@ -194,7 +224,7 @@ class Laggards:
                 break
             withdraw()
             withdrawn = [outcome for outcome, _ in missing]
-            withdraw, deadline = None, clock.monotonic() + self.timeout
+            withdraw, deadline = None, math.inf if self.is_patient else clock.monotonic() + self.timeout
         outcomes = await answers.all()
         for outcome in withdrawn:
             if outcome.ok and unlock is not None:

@@ -35,9 +35,10 @@ class AtWork:
         self.waiting = waiting
         self._most = self.total
 
-    def is_done(self, gfid: Gfid) -> None:
+    def is_done(self, gfid: Gfid, succeeded: bool = True) -> None:
+        """End an object's turn. It counts as progress only if it needs no further heal."""
         self._most = self.total
-        self.done += 1
+        self.done += succeeded
         self._parts.pop(gfid, None)
 
     def is_done_to(self, gfid: Gfid, part: float) -> None:

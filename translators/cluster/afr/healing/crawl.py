@@ -99,6 +99,8 @@ WAITS_FOR_ANOTHER_HEALER = (
     "waiting up to a minute for another program, which heals what is left. If a program that uses the volume is stopped"
     " (Ctrl-Z, a debugger), let it go on (fg, kill -CONT) or end it"
 )
+FENCE_SECONDS = 2.0
+"""How long a requested heal waits for fenced replicas. The caller's last fop may have fenced a distant one."""
 PLACING_ROUNDS = 3
 """How often a lookup heals the directories above one that was moved by hand."""
 PAUSE_SECONDS, PAUSE_SECONDS_MAX = 1.0, 600.0
@@ -154,7 +156,7 @@ class WholeRun(Run):
             item.removed, item.came_back = before.removed + item.removed, before.came_back + item.came_back
         self.pace.went_through()
         if self.at_work is not None:
-            self.at_work.is_done(gfid)
+            self.at_work.is_done(gfid, succeeded=result in (Result.HEALED, Result.NOTHING, Result.GONE))
         if result is Result.HEALED:
             self.mended = True
             self.made.pop(gfid, None)
@@ -344,11 +346,13 @@ class Crawler:
             return run
 
         async with self._my_turn():
+            if waits_for_others:
+                await self.afr.laggards.until_unfenced(FENCE_SECONDS)
             if gfid is not None:
-                with self._faults.as_errors(gfid):
+                with self._faults.as_errors(gfid), self.afr.laggards.patiently():
                     return await self._heal(gfid, new_run())
             try:
-                with self._faults.as_errors("everything"):
+                with self._faults.as_errors("everything"), self.afr.laggards.patiently():
                     return await self._heal_everything(new_run, full, pace)
             except OSError as error:
                 self._set_trouble(f"has met: {error.strerror}")

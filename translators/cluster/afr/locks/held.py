@@ -30,13 +30,17 @@ async def held(
         for child in children:
             if child in afr.laggards.fenced:
                 raise fail(errno.ENOTCONN, f"{afr.children[child].name} is fenced")
-            answers = Answers()
-            lock.take(answers, (afr.children[child],), call, domain, wait)
-            withdraw = partial(lock.give, Answers(), (afr.children[child],), call, domain) if wait else None
             # Only the first wait is unlimited. After it, other clients may wait for locks that are held here already.
             before = afr.copies.up - {child} if asked or not wait else ()
             asked.append(child)
-            (outcome,) = await afr.laggards.gather(answers, afr.copies.up, before, withdraw)
+            # A healer tries first: a distant child would not grant even a free lock before the request is withdrawn.
+            for waits in (False, True) if wait and afr.laggard_timeout and afr.laggards.is_patient else (wait,):
+                answers, node = Answers(), (afr.children[child],)
+                lock.take(answers, node, call, domain, waits)
+                withdraw = partial(lock.give, Answers(), node, call, domain) if waits else None
+                (outcome,) = await afr.laggards.gather(answers, afr.copies.up, before, withdraw)
+                if outcome.errno != errno.EAGAIN:
+                    break
             if outcome.error is not None:
                 if child not in afr.laggards.fenced:
                     asked.remove(child)
