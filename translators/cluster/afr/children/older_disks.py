@@ -84,34 +84,46 @@ async def last_use(afr: ReplicaSet, child: int) -> LastUse:
     at_the_top = await list_directory(node, call, ROOT_GFID)
     if any(iatt.ctime_ns <= time_ns for _, iatt in at_the_top):
         return LastUse(time_ns, has_own_ctimes=True)
-    return LastUse(time_ns, touched=await _touched(afr, child))
+    return LastUse(time_ns, touched=await _touched(afr, child, time_ns))
 
 
-async def _touched(afr: ReplicaSet, child: int) -> Collection[Gfid]:
+async def _touched(afr: ReplicaSet, child: int, used_ns: int) -> Collection[Gfid]:
     """The files of a copied disk that were changed in place since, such as by `cp -p` of another version.
 
     Whatever copies a tree, such as `cp -a`, rsync or tar, gives each directory its attributes after all that is in it.
-    A file stands in two: in its own, and in that of its handle. So a file with a later ctime than both was changed
-    afterwards. Not seen: a file in a directory in which a name was made or removed still later. The directories above
-    tell nothing about it, as rsync finishes them before the files further down.
+    A file is in two: in its own, and in that of its handle. So a file with a later ctime than both was changed
+    afterwards. If a directory has been modified since `used_ns`, its ctime may be later than the restore. Then the end
+    of the whole restore counts as well.
 
     None if these are most files of the disk, and many: then something else has touched all, such as `chmod -R`.
     """
     node, call = afr.children[child], afr.copies.own_call()
-    directories, found, files = [await _root_as_restored(afr, child)], set[Gfid](), 0
+    directories, files, restored_ns = [await _root_as_restored(afr, child)], 0, 0
+    later, in_modified = list[Iatt](), list[Iatt]()
     while directories:
         await anyio.lowlevel.checkpoint()  # else other tasks would not run while a brick answers at once
         directory = directories.pop()
+        if not (is_modified := directory.mtime_ns > used_ns):
+            restored_ns = max(restored_ns, directory.ctime_ns)
         for iatt in await inside(node, call, directory.gfid):
+            files += not iatt.is_dir
             if iatt.is_dir:
                 directories.append(iatt)
-                continue
-            files += 1
-            if iatt.ctime_ns > directory.ctime_ns:
-                with suppress(OSError):  # the brick has no handles
-                    answer = await node.getxattr(call, Loc(iatt.gfid), HANDLE_TIME_KEY)
-                    if iatt.ctime_ns > int(answer.values[HANDLE_TIME_KEY]):
-                        found.add(iatt.gfid)
+            elif iatt.ctime_ns > directory.ctime_ns:
+                later.append(iatt)
+            elif is_modified:
+                in_modified.append(iatt)
+    for iatt in sorted(in_modified, key=lambda iatt: iatt.ctime_ns):
+        if iatt.ctime_ns > restored_ns + CLOCKS_DIFFER_NS:
+            later.append(iatt)
+        else:  # a restore goes from one file to the next without a pause
+            restored_ns = max(restored_ns, iatt.ctime_ns)
+    found = set[Gfid]()
+    for iatt in later:
+        with suppress(OSError):  # the brick has no handles
+            answer = await node.getxattr(call, Loc(iatt.gfid), HANDLE_TIME_KEY)
+            if iatt.ctime_ns > int(answer.values[HANDLE_TIME_KEY]):
+                found.add(iatt.gfid)
     return () if len(found) > max(MANY, files // 2) else found
 
 
