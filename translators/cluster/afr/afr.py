@@ -58,6 +58,7 @@ from .changelog import NOBODY
 from .changes.attributes import change_attributes, dated
 from .changes.contents import WHOLE, Span
 from .changes.counters import change_counters
+from .copies import QUICK_BYTES_MAX
 from .healing.power_loss import trusted_from_above
 from .locks.child_locks import EntryLock, InodeLock
 from .locks.open_files import NOT_FOR_CHILDREN, Missing, OpenFd
@@ -67,7 +68,7 @@ from .reads.along_a_way import lookup_along
 from .reads.glances import glances, is_plain, takes_glances
 from .reads.glancing import glance
 from .reads.indices import INDEX_AT, INDICES
-from .reads.inspecting import nothing_is_marked
+from .reads.inspecting import nothing_is_marked, readable_copies
 from .reads.joined_listing import Ask, Compare, JoinedListing
 from .reads.listed_copies import compare_listed
 from .reads.listing import GLUSTERFS_OWN
@@ -205,9 +206,13 @@ class Afr(Assembly):
         """Called before a caller removes or replaces a name of the object. The caller has seen one version of it, and
         must not delete others.
 
+        - The replicas are unverified: they are compared first.
         - No copy is known to be good: EIO. But if only parts of one version are in reach, the caller means this one.
         - A person has edited a copy that was away: that version is kept under another name first.
         """
+        if gfid in self.copies.unverified:
+            await self.crawler.compare(gfid)
+            await readable_copies(self, self.copies.own_call(), gfid)
         state = self.copies.inodes.known(gfid)
         if state is None or state.generation != self.copies.generation or self.copies.all_good(gfid):
             return
@@ -301,6 +306,8 @@ class Afr(Assembly):
         slot = self.files.opened_for(fd, os.O_RDONLY)
         if slot.missing:
             await self.files.caught_up(fd)
+        if self.copies.unverified and 0 < self.copies.unverified.get(fd.gfid, 0) <= QUICK_BYTES_MAX:
+            await self.crawler.compare(fd.gfid)
         return await self._read(Translator.readv, call, fd, size, offset, flags)
 
     async def seek(self, call: Call, fd: Fd, offset: int, what: int) -> Sought:

@@ -147,6 +147,7 @@ class Field(Enum):
     DIRTY = ".dirty"
     SPARE_DIRTY = ".volgraph-changes.dirty"
     NAMES_DIRTY = ".volgraph-names.dirty"
+    UNVERIFIED = ".volgraph-unverified.dirty"
     INCOMPLETE = ".volgraph-incomplete"
     GENERATION = MILESTONE_SUFFIX
     IDENTITY = ID_SUFFIX
@@ -229,6 +230,8 @@ class Keys:
     """On each root: a mirror above has yet to heal what this one may have lost with its power (see `suspects`)."""
     incomplete: str = ""
     """For the mark of a file of which this copy has only a part."""
+    unverified: str = ""
+    """For the flag of a file whose replicas were added out of band and have not been compared completely."""
     arbiters: frozenset[int] = NOBODY
     """The copies that hold no bytes of any file. No file has a mark that says so."""
     moved: tuple[str, ...] = attrs.field(init=False)
@@ -272,6 +275,7 @@ class Keys:
             wanted=Field.WANTED.key(afr),
             lost_power=Field.LOST_POWER.key(afr),
             incomplete=Field.INCOMPLETE.key(afr),
+            unverified=Field.UNVERIFIED.key(afr),
             arbiters=arbiters,
         )
 
@@ -281,11 +285,12 @@ class Keys:
 
     @asked.default
     def _of_counters(self) -> dict[str, int]:
-        return dict.fromkeys((*self.pending, self.dirty, self.own_dirty, self.incomplete), COUNTERS.size)
+        flags = self.dirty, self.own_dirty, self.incomplete, self.unverified
+        return dict.fromkeys((*self.pending, *flags), COUNTERS.size)
 
     @own.default
     def _all_names(self) -> frozenset[str]:
-        of_changes = (self.dirty, self.own_dirty, self.incomplete, *self.pending, *self.moved)
+        of_changes = (self.dirty, self.own_dirty, self.incomplete, self.unverified, *self.pending, *self.moved)
         notes = (self.compared, self.history, self.versions, self.used, self.wanted, self.farewells, self.lost_power)
         milestones = (*self.milestones, self.passed_without)
         return frozenset((*of_changes, self.identity, self.copies, self.replaced, self.filling, *notes, *milestones))
@@ -374,6 +379,8 @@ class Record:
     """Not zero: this copy has only a part of the file. It counts as bytes."""
     stand_ins: frozenset[int] = NOBODY
     """The copies that are to hold no bytes, if the object is a file."""
+    unverified: Counters = NONE
+    """Not zero: the replicas look alike, but only their ends have been compared. This blames none of them."""
 
     @classmethod
     def read(cls, keys: Keys, values: Xdata | Mapping[str, bytes] | None) -> Record:
@@ -385,7 +392,8 @@ class Record:
                 stand_ins |= {child}
         own_dirty = unpacked(values.get(keys.own_dirty))
         dirty = added(unpacked(values.get(keys.dirty)), own_dirty)
-        return cls(pending, dirty, own_dirty, unpacked(values.get(keys.incomplete)), stand_ins)
+        incomplete, unverified = unpacked(values.get(keys.incomplete)), unpacked(values.get(keys.unverified))
+        return cls(pending, dirty, own_dirty, incomplete, stand_ins, unverified)
 
     @classmethod
     def of_moves(cls, keys: Keys, values: Xdata | Mapping[str, bytes] | None) -> Record:

@@ -194,6 +194,8 @@ class Copies:
     saved_anew: set[Gfid] = field(init=False, factory=set)
     """Files that a person has saved anew on a copy, or put on several. A heal or a lookup has given them one gfid, and
     has not compared the copies yet."""
+    unverified: dict[Gfid, int] = field(init=False, factory=dict)
+    """The sizes of the files that were seen with `Record.unverified`. Each is compared before it is changed."""
     _owners: Iterator[int] = field(init=False, factory=lambda: itertools.count(1))
 
     def __attrs_post_init__(self) -> None:
@@ -264,8 +266,8 @@ class Copies:
         return NOBODY if state is None else state.stand_ins
 
     def all_good(self, gfid: Gfid) -> bool:
-        """Is it known that no copy that is up has missed anything?"""
-        state = self.inodes.known(gfid)
+        """Is it known that no copy that is up has missed anything, and that none awaits a comparison?"""
+        state = None if gfid in self.unverified else self.inodes.known(gfid)
         return state is not None and state.generation == self.generation and self._are_all(state)
 
     def all_good_at_last(self, gfid: Gfid) -> bool:

@@ -192,6 +192,8 @@ class ContentChanges:
         if target.gfid in self._afr.copies.parted:
             raise CopiesDiffer(f"{self._afr.name}: a person has renamed this file on one copy: run volgraph heal first")
         afr, transactions = self._afr, self._transactions
+        if target.gfid in afr.copies.unverified:
+            await afr.healer.compare(target.gfid)
         stays_open = afr.eager_lock and afr.post_op_delay and transactions.may_open(target.gfid)
         if stays_open and isinstance(target, Fd) and may_put_off_lock(afr, target):
             return await transactions.open_unlocked(OpenTransaction(afr, Kind.DATA, (), [target]), span)

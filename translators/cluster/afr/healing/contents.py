@@ -28,6 +28,7 @@ from volgraph.graph import (
     children_first,
     fail,
 )
+from volgraph.graph.errors import DAMAGED
 from volgraph.graph.keys import MARKS_FIRST_KEY
 from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import Stood
@@ -116,6 +117,7 @@ async def heal_data(healing: Healing, found: Callable[[Gfid], None]) -> bool:
     settled = not judged.split and not healing.in_doubt(Kind.DATA, sources)
     rewriting = Rewriting(healing, source, sinks, settled)
     await rewriting.run()
+    await rewriting.rewrite_corrupt()
     await healing.absolve(Kind.DATA, sources | rewriting.sinks)
     healing.seconds_left = math.inf
     _raise_for_unhealed(healing, rewriting.errors)
@@ -325,6 +327,20 @@ class Rewriting:
         for child in sorted(self.sinks):
             await self._restore_attributes(child)
         await self._sync()  # last: a copy that lost its power and kept the time of the heal would look edited by hand
+
+    async def rewrite_corrupt(self) -> None:
+        """Empty and rewrite the sinks that could not be overwritten in place, such as a cipher's with a damaged header.
+
+        They were about to lose their contents anyway, and already say that they are incomplete.
+        """
+        healing = self.healing
+        corrupt = [sink for sink, error in self.errors.items() if error.errno in DAMAGED]
+        corrupt = [sink for sink in corrupt if any(healing.copies[sink].record.incomplete)]
+        emptied = await healing.done_on(corrupt, Translator.ftruncate, healing.call, self.fd, 0)
+        again = Rewriting(healing, self.source, emptied, self.lets_changes_in)
+        await again.run()
+        self.sinks |= again.sinks
+        self.errors = {sink: error for sink, error in self.errors.items() if sink not in emptied} | again.errors
 
     async def _say_incomplete(self) -> None:
         """Each copy says itself that it is not complete, as long as it is written. A loss of power may not keep some of

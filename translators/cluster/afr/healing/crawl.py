@@ -42,7 +42,7 @@ from ..replica_set import ReplicaSet
 from .at_work import AtWork
 from .contents import keep_edits
 from .deadlocks import choose_leaders, forget_those_that_have_left, homes_of, is_below, way_up, without_place
-from .examining import examine_contents
+from .examining import examine_contents, mark_verified
 from .faults import Faults
 from .half_made import settle_half_made
 from .healing import (
@@ -196,6 +196,7 @@ class Crawler:
     """The groups of copies that reports name."""
     _too_many_edits: Collection[Gfid] = field(init=False, default=())
     """Files that were edited on a disk itself, if the last heal of everything has found too many."""
+    _being_compared: set[Gfid] = field(init=False, factory=set)
     _pausing: bool = field(init=False, default=False)
     _wanted: bool = field(init=False, default=False)
     _running: ReplyFuture[None] | None = field(init=False, default=None)
@@ -720,6 +721,38 @@ class Crawler:
         if healing.followed:
             await self._follow(healing)
         return healing.followed or healing.marked(Kind.DATA)
+
+    async def compare(self, gfid: Gfid) -> None:
+        """Compare the whole contents of a file while a caller waits, and blame the replicas that differ or are corrupt.
+
+        Does nothing while a replica is offline. Raises EBUSY if the comparison has to wait.
+        """
+        await self._with_those_that_stay(partial(self._compare, gfid))
+
+    async def _compare(self, gfid: Gfid) -> None:
+        if len(self.afr.copies.up) < len(self.afr.children):
+            return
+        healing = Healing(self.afr, gfid, self.afr.copies.own_call())
+        await healing.inspect()
+        if len(healing.found) == len(healing.members):  # else it has been removed, or waits for a heal
+            async with healing.holding(Kind.DATA, waits=True):
+                await healing.inspect()
+                await examine_contents(healing)
+                await mark_verified(healing)
+        self.afr.copies.unverified.pop(gfid, None)
+
+    def compare_soon(self, gfid: Gfid) -> None:
+        """Compare a file in the background, and heal it. A replica has reported corruption to a reader."""
+
+        async def compare() -> None:
+            with suppress(OSError):
+                await self.compare(gfid)
+                self.wake()
+            self._being_compared.discard(gfid)
+
+        if gfid not in self._being_compared:
+            self._being_compared.add(gfid)
+            self.afr.tasks.start(compare())
 
     async def _follow(self, edited: Healing) -> None:
         """Give an edit to the other copies while a caller waits. A long file follows in the background."""

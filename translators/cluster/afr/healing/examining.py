@@ -17,7 +17,7 @@ from volgraph.graph import Gfid, Iatt, NewAttributes, Translator, fail
 from volgraph.graph.last_equal import LAST_EQUAL_KEY, CopyState
 from volgraph.graph.missed import CLOCKS_DIFFER_NS, NOTHING, Missed, Stood, copy_tag, ours
 
-from ..changelog import Kind
+from ..changelog import Kind, packed, taken_back
 from ..copies import QUICK_BYTES_MAX, SAME_TIME_NS
 from ..on_record import owe_contents
 from .comparing import (
@@ -50,14 +50,17 @@ async def examine_contents(healing: Healing, quick: bool = False) -> None:
     during every write.
 
     `quick` is for a caller that waits. Then files of equal size and time count as equal; if they have only just got one
-    gfid, `_seem_copied` has to agree. Long files of different sizes are not read: if the bricks remember nothing of
-    them, the shorter ones are blamed, and the heal reads them later.
+    gfid, `_seem_copied` has to agree, and they are flagged as unverified. Long files of different sizes are not read:
+    if the bricks remember nothing of them, the shorter ones are blamed, and the heal reads them later.
     """
     iatts = {child: copy.iatt for child, copy in healing.copies.items()}
     if len(iatts) < 2 or healing.marked(Kind.DATA):
         return
     is_new = healing.gfid in healing.afr.copies.saved_anew
     if quick and _seem_alike(iatts) and (not is_new or await _seem_copied(healing, iatts)):
+        if is_new and healing.size > 2 * END_BYTES:
+            for child in sorted(iatts):
+                await healing.add(child, healing.loc, {healing.afr.copies.keys.unverified: packed(Kind.DATA, 1)})
         return
     longest = max(iatts, key=lambda child: iatts[child].size)
     shorter = {child for child, iatt in iatts.items() if iatt.size < iatts[longest].size}
@@ -87,6 +90,16 @@ async def examine_contents(healing: Healing, quick: bool = False) -> None:
     else:
         await mark_conflict(healing)
     healing.afr.copies.ask_again(healing.gfid)
+
+
+async def mark_verified(healing: Healing) -> None:
+    """Clear the `unverified` flag of a file whose replicas have all been compared, or are blamed where they differ."""
+    for child, copy in sorted(healing.found.items()) if not healing.away else ():
+        if any(copy.record.unverified):
+            await healing.add(
+                child, healing.loc, {healing.afr.copies.keys.unverified: taken_back(copy.record.unverified)}
+            )
+            healing.afr.copies.unverified.pop(healing.gfid, None)
 
 
 async def contents_seem_alike(healing: Healing) -> bool:

@@ -13,7 +13,7 @@ from ..verdict import contents_of
 from .below import overrule
 from .contents import heal_data, heal_metadata
 from .damage import note_damage
-from .examining import contents_seem_alike, may_hide_an_edit, seem_alike, was_changed_by_others
+from .examining import contents_seem_alike, mark_verified, may_hide_an_edit, seem_alike, was_changed_by_others
 from .healing import Damaged, Healing, NotNow, Result
 from .names import heal_names
 from .stand_ins import agree_on_stand_ins
@@ -30,6 +30,7 @@ async def heal_object(healing: Healing, found: Callable[[Gfid], None]) -> Result
         raise
     if healing.compares:
         healing.afr.copies.saved_anew.discard(healing.gfid)
+        await mark_verified(healing)
     if healing.damaged and healing.found:
         await note_damage(healing)
     if (healing.damaged and healing.found) or healing.damaged_names:
@@ -51,7 +52,7 @@ async def _heal(healing: Healing, found: Callable[[Gfid], None]) -> Result:
     if not healing.copies:
         return Result.GONE
     await overrule(healing)
-    if was_changed_by_others(healing) or may_hide_an_edit(healing):
+    if was_changed_by_others(healing) or may_hide_an_edit(healing) or _is_due_for_verification(healing):
         healing.look_into(healing.gfid)
     marked = healing.afr.suspects.being_refilled or any(copy.record.marked for copy in healing.copies.values())
     if not marked and not healing.compares and not healing.run.resolving:
@@ -88,6 +89,12 @@ async def _heal(healing: Healing, found: Callable[[Gfid], None]) -> Result:
     if healed and Kind.DATA in kinds and (healing.compares or healing.followed):
         await _let_bricks_remember(healing)
     return Result.HEALED if healed else Result.NOTHING
+
+
+def _is_due_for_verification(healing: Healing) -> bool:
+    """An unverified file is compared by a full run or on request, but not by a heal that a caller's fop waits for."""
+    has_time = healing.run.is_asked_for or healing.run.at_work is not None
+    return has_time and not healing.away and any(any(copy.record.unverified) for copy in healing.found.values())
 
 
 async def _compare_after_heal(healing: Healing, found: Callable[[Gfid], None]) -> None:

@@ -1,7 +1,7 @@
-"""Copies of which the disk cannot read some bytes, such as those of a bad sector.
+"""Replicas of a file that cannot be read to the end, such as after a bad sector or a failed authentication.
 
-The disk tells so, and takes new bytes in their place. So the file is copied anew from a copy that can be read to its
-end.
+Such a replica is blamed, and rewritten from one that can be read completely. EBADMSG and EUCLEAN count from any child,
+EIO only from a local disk.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ async def unreadable_copies(healing: Healing, error: OSError) -> frozenset[int]:
         try:
             await checksums(healing.afr, healing.call, {child: copy.iatt})
         except OSError as refusal:
-            if refusal.errno not in CANNOT_READ or not is_disk(healing, child):
+            if refusal.errno not in DAMAGED and (refusal.errno != errno.EIO or not is_disk(healing, child)):
                 raise
             found.add(child)
     if not found or found == healing.copies.keys():

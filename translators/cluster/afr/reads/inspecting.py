@@ -154,6 +154,9 @@ def inspection_of(afr: ReplicaSet, gfid: Gfid, generation: int, moment: int, cop
     alike = not conflict([copy.iatt for copy in copies.values()])
     good = afr.suspects.readable(copies) if alike else frozenset[int]()
     good = afr.laggards.readable(gfid, good)
+    for copy in copies.values():
+        if any(copy.record.unverified):
+            afr.copies.unverified[gfid] = copy.iatt.size
     return Inspection(generation, moment, copies, good, afr.transactions.own_marks(gfid, moment))
 
 

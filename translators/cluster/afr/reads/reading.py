@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from volgraph.graph import Call, Fd, Gfid, Loc, Translator, fail
+from volgraph.graph.errors import DAMAGED
 
 from ..replica_set import ReplicaSet
 from .inspecting import INSPECTIONS_MAX, readable_copies, readable_for
@@ -40,6 +41,8 @@ async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Tra
     except OSError as error:
         if error.errno in ABOUT_THE_REQUEST:
             raise
+        if error.errno in DAMAGED and isinstance(target, Fd) and not target.is_dir:
+            afr.healer.compare_soon(target.gfid)
         last = error
     finally:
         under_way[first] -= 1
