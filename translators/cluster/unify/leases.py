@@ -87,7 +87,7 @@ class Lease:
     async def _run(self, answer: Awaitable[R], otherwise: Callable[[], Awaitable[R]]) -> R:
         if not self.held:
             if isinstance(answer, Coroutine):
-                answer.close()
+                discard(answer)
             return await otherwise()
         self.under_way += 1
         try:
