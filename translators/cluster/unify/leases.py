@@ -20,6 +20,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from volgraph.graph import (
+from volgraph.graph.tasks import discard
     ROOT_GFID,
     ROOT_LOC,
     Call,
