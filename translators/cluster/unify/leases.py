@@ -20,7 +20,6 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from volgraph.graph import (
-from volgraph.graph.tasks import discard
     ROOT_GFID,
     ROOT_LOC,
     Call,
@@ -34,6 +33,7 @@ from volgraph.graph.tasks import discard
     Translator,
 )
 from volgraph.graph.lazy_attrs import define
+from volgraph.graph.tasks import discard
 
 R = TypeVar("R")
 
