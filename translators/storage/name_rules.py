@@ -27,7 +27,9 @@ ASKS_FOR_TIMES = "set-ctime-mdata"
 PARENT_KEY = "glusterfs.preop.parent.key"
 """A client of a distributed volume names an xattr of the directory here, and sends its value along. GlusterFS's bricks
 refuse the new name if the directory has another value by now, as only GlusterFS changes that of old directories."""
-BOOKKEEPING = frozenset(("trusted.gfid", VOLUME_ID_KEY, "trusted.glusterfs.mdata", ASKS_FOR_TIMES))
+PADDING_KEY = "trusted.volgraph.pad"
+"""Set for the duration of one fop, to find out whether an object has xattr space left."""
+BOOKKEEPING = frozenset(("trusted.gfid", VOLUME_ID_KEY, "trusted.glusterfs.mdata", ASKS_FOR_TIMES, PADDING_KEY))
 XATTR_NAME_BYTES_MAX = 255
 XATTR_VALUE_BYTES_MAX = 65536
 

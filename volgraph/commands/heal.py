@@ -310,6 +310,11 @@ def _what_helps(report: HealReport, away: Sequence[str], words: SpecWords, go_on
             f"the disk of {', '.join(failing)} is failing (dmesg tells more): replace it once the other copies have all"
             " files. A file that no copy can read: remove it, or copy it in again from a backup"
         )
+    if crowded := _that_say(report, errno.E2BIG):
+        yield (
+            f"the extended attributes of a file exceed the limit of the file system of {', '.join(crowded)}: remove"
+            " the largest (getfattr -d -m - lists them), then heal again"
+        )
     if full := _that_say(report, errno.ENOSPC, errno.EDQUOT):
         room = words.command("rm", path="/PATH")
         yield f"{', '.join(full)} has no room: make some first, such as by {room}; then {go_on}"

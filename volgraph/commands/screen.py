@@ -29,6 +29,8 @@ def describe(error: OSError) -> str:
     text = error.strerror or str(error) or type(error).__name__
     if text.startswith(of_sockets := os.strerror(errno.ENOTCONN)):  # the reason may follow
         text = "it cannot be reached now" + text.removeprefix(of_sockets)
+    elif text == os.strerror(errno.E2BIG):  # "Argument list too long"
+        text = "its extended attributes are too large for the file system"
     names = [os.fsdecode(name) for name in (error.filename, error.filename2) if isinstance(name, str | bytes)]
     if names:
         text = f"{' -> '.join(names)}: {text}"

@@ -22,6 +22,7 @@ from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.whole_files import WholeFile
 
 from .. import acl
+from ..drift import MirrorClients
 from ..heal_index import INDEXES, index_of
 from ..name_rules import requested_gfid, requested_xattrs
 from .brick import Brick, new_name
@@ -37,6 +38,7 @@ class Making:
     """One object that is being made."""
 
     brick: Brick
+    mirrors: MirrorClients
     call: Call
     loc: Loc
     parent_fd: int
@@ -197,7 +199,8 @@ class Making:
         at: Where = self.descriptor if self.descriptor >= 0 else where(dir_fd, name)
         brick.metadata.record(self.gfid, at, st, (self.loc.parent, self.loc.name), new=True)
         if self.xattrs:
-            brick.marks.set_first(self.gfid, at, self.xattrs)
+            with brick.marks.reserving(call, self.mirrors, self.gfid, at, self.xattrs):
+                brick.marks.set_first(self.gfid, at, self.xattrs)
         self.st = st if self.file is None else self._fill(self.file)
         return self.st
 

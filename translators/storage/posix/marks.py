@@ -6,18 +6,29 @@ after the last is cleared. So a crash can leave an entry too many, but never one
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
-from volgraph.graph import Gfid
+from volgraph.graph import ROOT_GFID, Call, Gfid
 from volgraph.graph.lazy_attrs import define, field
 
+from ..drift import MirrorClients
 from ..heal_index import AFR_PREFIX, DIRTY, INDEXES, index_of, marked
 from .disk_index import DiskIndex
 from .mark_changes import MarkChange, setting
 from .metadata import InodeMetadata
 from .places import Where
 from .spare_room import FULL, SpareRoom
+
+CHANGELOG_BYTES = 512
+"""The xattr space of each object that is reserved for counters. That is enough for about nine of them."""
+ROOT_CHANGELOG_BYTES = 1024
+"""The root also stores a mirror's membership and history, which grow."""
+
+_PRE_OPS = (struct.pack(">3I", 1, 0, 0), struct.pack(">3I", 0, 0, 1))
+"""What the pre-op of a data or entry change adds. Metadata changes are exempt: `removexattr` must work."""
 
 
 @define(eq=False)
@@ -50,6 +61,30 @@ class Marks:
         """The counters of an object. Not to be changed."""
         known = self._known.get(gfid)
         return self.metadata.counters(gfid, at) if known is None else known
+
+    def counters_before(self, gfid: Gfid, at: Where, sent: Mapping[str, bytes]) -> dict[str, bytes]:
+        """Return the counters to which an xattrop applies. E2BIG: it is a pre-op, and its post-op might not fit.
+
+        A pre-op names every counter that the transaction may set. Failing now leaves the object unchanged, whereas
+        after the write there would be no way to record which replica missed it.
+        """
+        known = self._known.get(gfid)
+        if known is not None:
+            return known
+        if len(sent) > 1 and any(value in _PRE_OPS and index_of(key) == DIRTY for key, value in sent.items()):
+            return self.metadata.counters_with_space(gfid, at, sent)
+        return self.metadata.counters(gfid, at)
+
+    def reserving(
+        self, call: Call, mirrors: MirrorClients, gfid: Gfid, at: Where, values: Mapping[str, bytes]
+    ) -> AbstractContextManager[None]:
+        """Return a context in which `values` cannot take the xattr space that is reserved for the changelog.
+
+        The reserve applies only below a mirror. Healers are exempt, because they copy what a replica already has.
+        """
+        if call.pid < 0 or call.client not in mirrors or all(key.startswith(AFR_PREFIX) for key in values):
+            return nullcontext()
+        return self.metadata.reserving(gfid, at, values, ROOT_CHANGELOG_BYTES if gfid == ROOT_GFID else CHANGELOG_BYTES)
 
     def set(self, gfid: Gfid, at: Where, values: Mapping[str, bytes], flags: int = 0) -> None:
         """Set attributes. EEXIST ENODATA (by the flags of setxattr(2)) ENOSPC."""

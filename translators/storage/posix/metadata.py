@@ -8,17 +8,17 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from itertools import filterfalse
 from typing import ClassVar
 
-from volgraph.graph import ROOT_GFID, Gfid
+from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph.disk import Disk
 from volgraph.graph.lazy_attrs import define, field
 
-from ..heal_index import index_of
-from ..name_rules import is_bookkeeping
+from ..heal_index import AFR_PREFIX, index_of
+from ..name_rules import PADDING_KEY, is_bookkeeping
 from .places import NOWHERE, Found, Place, Where
 
 try:
@@ -31,6 +31,17 @@ PATH_PREFIX = "trusted.gfid2path."
 PATHLESS_MAX = 1 << 16
 """How many objects without such a key are remembered."""
 _ABSENT = frozenset((errno.ENODATA, errno.EOPNOTSUPP))
+
+SMALL_XATTRS = 512
+"""Attributes of up to this many bytes in all leave space for the changelog on every file system."""
+FREE_BYTES_MIN = 1 << 20
+"""With less free space than this, ENOSPC from setxattr is taken to mean a full disk."""
+XATTRS_FULL = "the extended attributes of this file exceed the limit of its file system"
+
+
+def stored_size(values: Mapping[str, bytes]) -> int:
+    """Return an upper bound for the bytes that attributes take on ext4, which has the tightest limit."""
+    return sum(20 + len(key) + len(value) for key, value in values.items())
 
 
 @define(eq=False)
@@ -142,7 +153,7 @@ class InodeMetadata:
         return self._get(at, key)
 
     def set(self, gfid: Gfid, at: Where, key: str, value: bytes, flags: int = 0) -> None:
-        """EEXIST ENODATA (by the flags of setxattr(2)) ENOSPC."""
+        """EEXIST ENODATA (by the flags of setxattr(2)) ENOSPC; E2BIG the object's xattr space is full."""
         self._set(at, key, value, flags)
 
     def set_all(self, gfid: Gfid, at: Where, values: Mapping[str, bytes], flags: int = 0) -> None:
@@ -177,11 +188,58 @@ class InodeMetadata:
 
     def counters(self, gfid: Gfid, at: Where) -> dict[str, bytes]:
         """The marks of replication that an object bears; marks that are not there count as zero."""
+        return self._counters_among(self.keys(gfid, at), at)
+
+    def _counters_among(self, keys: Iterable[str], at: Where) -> dict[str, bytes]:
         found: dict[str, bytes] = {}
-        for key in self.keys(gfid, at):
-            if index_of(key) is not None and (value := self.get(gfid, at, key)) is not None:
+        for key in keys:
+            if index_of(key) is not None and (value := self._get(at, key)) is not None:
                 found[key] = value
         return found
+
+    def counters_with_space(self, gfid: Gfid, at: Where, wanted: Mapping[str, bytes]) -> dict[str, bytes]:
+        """As `counters`, but raise E2BIG unless the `wanted` counters would fit on the object too."""
+        keys = self.keys(gfid, at)
+        found = self._counters_among(keys, at)
+        if self._is_crowded(at, keys, {}):
+            with self._padded(at, stored_size({key: wanted[key] for key in wanted if key not in found})):
+                pass
+        return found
+
+    def reserving(self, gfid: Gfid, at: Where, values: Mapping[str, bytes], size: int) -> AbstractContextManager[None]:
+        """Return a context in which setting `values` fails with E2BIG unless `size` bytes remain for counters."""
+        keys = self.keys(gfid, at)
+        if not self._is_crowded(at, keys, values):
+            return nullcontext()
+        if all(len(value) <= len(self._get(at, key) or b"") for key, value in values.items()):
+            return nullcontext()  # nothing grows
+        return self._padded(at, size - stored_size(self._counters_among(keys, at)))
+
+    def _is_crowded(self, at: Where, keys: Iterable[str], new: Mapping[str, bytes]) -> bool:
+        """Return whether the callers' attributes, with `new` ones, are large enough to displace the changelog."""
+        size = stored_size(new) if new else 0
+        for key in keys:
+            if size <= SMALL_XATTRS and not key.startswith(AFR_PREFIX) and not is_bookkeeping(key) and key not in new:
+                size += stored_size({key: self._get(at, key) or b""})
+        return size > SMALL_XATTRS
+
+    @contextmanager
+    def _padded(self, at: Where, size: int) -> Iterator[None]:
+        """Occupy `size` bytes of the object's xattr space. No system call reports how much of it is free.
+
+        If the disk itself is full, nothing is occupied: `SpareRoom` provides for the counters then.
+        """
+        try:
+            if size > 0:
+                self._set(at, PADDING_KEY, bytes(max(size - stored_size({PADDING_KEY: b""}), 0)))
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+        try:
+            yield
+        finally:
+            with suppress(OSError):
+                self._remove(at, PADDING_KEY)
 
     def together(self) -> AbstractContextManager[None]:
         """Changes made within the context take effect all or none, if the store can do that."""
@@ -207,10 +265,27 @@ class InodeMetadata:
             return None
 
     def _set(self, at: Where, key: str, value: bytes, flags: int = 0) -> None:
-        if isinstance(at, int):
-            self.disk.setxattr(at, key, value, flags)
-        else:
-            self.disk.setxattr(at, key, value, flags, follow_symlinks=False)
+        try:
+            if isinstance(at, int):
+                self.disk.setxattr(at, key, value, flags)
+            else:
+                self.disk.setxattr(at, key, value, flags, follow_symlinks=False)
+        except OSError as error:
+            if error.errno != errno.ENOSPC or not self._exceeds_limit(at, key, value):
+                raise
+            raise fail(errno.E2BIG, XATTRS_FULL) from None
+
+    def _exceeds_limit(self, at: Where, key: str, value: bytes) -> bool:
+        """Return whether ENOSPC meant the limit for one object. ext4 and Btrfs use the same errno for a full disk."""
+        with suppress(OSError), ExitStack() as opened:
+            present = {each: self._get(at, each) or b"" for each in InodeMetadata.keys(self, Gfid(), at)}
+            if stored_size(present | {key: value}) > SMALL_XATTRS:
+                if not isinstance(at, int):
+                    at = self.disk.open(at, os.O_PATH | os.O_NOFOLLOW)
+                    opened.callback(self.disk.close, at)
+                space = self.disk.fstatvfs(at)
+                return space.f_bavail * space.f_frsize >= FREE_BYTES_MIN
+        return False
 
     def _remove(self, at: Where, key: str) -> None:
         if isinstance(at, int):

@@ -212,7 +212,7 @@ class NameFops:
         parent_st = self.node.disk.fstat(parent_fd)
         if not parent_st.st_nlink:
             brick.check_root()
-        return Making(brick, call, loc, parent_fd, parent_st, kind, mode, build, inherits_acl)
+        return Making(brick, self.node.mirrors, call, loc, parent_fd, parent_st, kind, mode, build, inherits_acl)
 
     def _made(self, making: Making, iatt: Iatt) -> Made:
         call, parent = making.call, making.loc.parent

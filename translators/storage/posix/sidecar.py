@@ -20,7 +20,7 @@ import os
 import sqlite3
 import stat as mode_bits
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, ClassVar
 
 from volgraph.graph import ROOT_GFID, Gfid, fail
@@ -310,6 +310,13 @@ class SidecarMetadata(InodeMetadata):
 
     def counters(self, gfid: Gfid, at: Where) -> dict[str, bytes]:
         return {key: value for key, value in self._kept(gfid).items() if index_of(key) is not None}
+
+    def counters_with_space(self, gfid: Gfid, at: Where, wanted: Mapping[str, bytes]) -> dict[str, bytes]:
+        return self.counters(gfid, at)
+
+    def reserving(self, gfid: Gfid, at: Where, values: Mapping[str, bytes], size: int) -> AbstractContextManager[None]:
+        """Counters are in the database, so they need no space on the object."""
+        return nullcontext()
 
     def _kept(self, gfid: Gfid) -> dict[str, bytes]:
         rows = self._all("SELECT key, value FROM xattrs WHERE gfid = ? ORDER BY key", gfid)

@@ -122,7 +122,9 @@ class XattrFops:
         check_xattr_flags(flags)
         if call.uid:
             access_checks.check_set_xattrs(self.node.brick, call, at, wanted)
-        self.node.brick.marks.set(gfid, at, wanted, flags)
+        marks = self.node.brick.marks
+        with marks.reserving(call, self.node.mirrors, gfid, at, wanted):
+            marks.set(gfid, at, wanted, flags)
         if call.uid and ACCESS in wanted:
             access_checks.drop_set_gid(self.node.brick, call, at)
         return Acknowledged()
@@ -191,7 +193,7 @@ class XattrFops:
         if call.uid:
             access_checks.check_xattrop(brick, call, at, values)
         self.node.mirrors.observe(call, values)
-        stored = brick.marks.counters(gfid, at)
+        stored = brick.marks.counters_before(gfid, at, values)
         sent = tuple(values.items())
         if not ONLY_BYTES.issuperset(map(type, values.values())):  # other buffers cannot be the key of a cache
             sent = tuple((key, bytes(value)) for key, value in sent)
