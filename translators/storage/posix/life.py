@@ -37,7 +37,7 @@ from .ejected import EJECTED, Ejected
 from .health import REPLACED, RESTORED, LastCheck, Watch, can_be_written, check_place, examine, look_at, text_of
 from .mounts import is_pulled_out, may_hang, mount_point_of
 from .open_files import OpenFile, Slot
-from .opening import open_brick
+from .opening import IN_LOWER_LAYER, LEAVE_LOWER_LAYER, open_brick
 from .owner import Owner, lock_new, unlock_new
 from .reserve import Reserve
 from .settings import PosixSettings
@@ -163,6 +163,8 @@ class PosixLife(PosixSettings):
 
     @property
     def way_back(self) -> str:
+        if IN_LOWER_LAYER in (self.read_only or self._absent):
+            return LEAVE_LOWER_LAYER
         if (self.read_only or self._absent).endswith(os.strerror(errno.EROFS)):
             # On a disk that may hang nothing is looked up.
             place = self.directory if self._on_worker else mount_point_of(self._real_disk, self.directory)
@@ -417,9 +419,10 @@ class PosixLife(PosixSettings):
             checks = self._watch.checks
             if self._opened.read_only:
                 self.space = await checks.run_anyway(look_at, self._real_disk, descriptor, self.directory)
-                descriptor = self._real_disk.dup(self._opened.fd)
-                if await checks.run_anyway(can_be_written, self._real_disk, descriptor, self.directory, text):
-                    await self._open_anew("its disk can be written again")
+                if self._opened.read_only != IN_LOWER_LAYER:  # an overlay would pass the write probe
+                    descriptor = self._real_disk.dup(self._opened.fd)
+                    if await checks.run_anyway(can_be_written, self._real_disk, descriptor, self.directory, text):
+                        await self._open_anew("its disk can be written again")
             else:
                 place = self._real_disk, descriptor, self.directory
                 self.space = await checks.run_anyway(examine, *place, text, self._last_check)

@@ -40,6 +40,17 @@ def kind_of(disk: Disk, directory: str) -> str:
     return ""
 
 
+def splits_hard_links(disk: Disk, directory: str) -> bool:
+    """Return whether a directory is on an overlay that copies up each hard link of a lower file separately."""
+    if kind_of(disk, directory) != "overlay":
+        return False
+    point, options = os.fsencode(mount_point_of(disk, directory)), b""
+    for line in disk.mounts().splitlines():
+        if [unescaped(field) for field in line.split(b" ")[4:5]] == [point]:
+            options = line.rpartition(b" ")[2]
+    return b"index=on" not in options.split(b",")
+
+
 def is_pulled_out(disk: Disk, device: int) -> bool:
     """Whether a disk is gone, though it is still mounted: what the kernel remembers of it can be read for a while.
     `device`: the `st_dev` of its files. False if that cannot be found out."""

@@ -17,14 +17,14 @@ from ..name_rules import RESERVED_IN_ROOT, VOLUME_ID_KEY
 from .brick import LANDFILL, LINK_REFUSED, UNLINKED, Brick
 from .disk_index import DiskIndex
 from .emptied import forget_mirrors_if_emptied
-from .handles import NEW, STAGED, Handles, handle_name
+from .handles import NEW, STAGED, Handles, handle_name, is_symlink_alone
 from .inner_copy import check_no_copy_inside
 from .metadata import GFID_KEY, InodeMetadata, trusted_allowed
-from .mounts import kind_of
+from .mounts import kind_of, splits_hard_links
 from .owner import Owner
 from .owner_access import take_back
 from .owners_disk import for_its_owner
-from .places import itself, where
+from .places import READ_DIRECTORY, itself, where
 from .sweeping import drop_handles_without_gfid
 from .trash import empty_trash
 from .unmounted import check_mounted
@@ -36,6 +36,9 @@ MODE_FILE = b"volgraph.metadata"
 
 NO_SYMLINKS = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS))
 """The errors of file systems without symlinks."""
+
+IN_LOWER_LAYER = "its files are in a lower layer of an overlay, where writes would be lost"
+LEAVE_LOWER_LAYER = "copy it with cp -a to a directory outside the image, or mount the overlay with index=on"
 
 CONVERT = (
     "to convert it, make a new brick with the metadata you want in an empty directory, and copy the files into it"
@@ -69,7 +72,8 @@ def open_brick(
     try:
         from .read_only_disk import ReadOnlyDisk  # here: few programs need it
 
-        brick = _open_to_read(ReadOnlyDisk(disk), directory, metadata, volume_id, new_gfid)
+        refusing = ReadOnlyDisk(disk, IN_LOWER_LAYER) if refused.strerror == IN_LOWER_LAYER else ReadOnlyDisk(disk)
+        brick = _open_to_read(refusing, directory, metadata, volume_id, new_gfid)
     except PermissionError:
         raise refused from None
     brick.read_only = str(refused.strerror)
@@ -107,6 +111,8 @@ def _open(
         owner.has_door = has_door
         mode = _metadata_mode(disk, directory, root_fd, fd, metadata)
         _make_folders(disk, fd)
+        if splits_hard_links(disk, directory) and _has_lower_handles(disk, fd):
+            raise OSError(errno.EROFS, IN_LOWER_LAYER)
         store = _store(disk, directory, mode)
         undo.callback(store.close)
         index = DiskIndex(disk, fd, new_gfid)
@@ -212,6 +218,53 @@ def _check_symlinks(disk: Disk, directory: str, root_fd: int, fd: int) -> None:
             " and exFAT: use a disk with ext4, XFS, Btrfs or NTFS",
         ) from None
     disk.unlink(probe, dir_fd=fd)
+
+
+def _has_lower_handles(disk: Disk, fd: int) -> bool:
+    """Return whether a brick on an overlay has the handle of a file in a lower layer.
+
+    A write through such a handle copies up the handle alone, and the file's name keeps the old contents.
+    """
+    upper = NEW + b"/upper"
+    with suppress(FileExistsError):
+        disk.mkdir(upper, 0o700, dir_fd=fd)
+    try:
+        unmerged = _merge_signs(disk, fd, upper)
+    finally:
+        disk.rmdir(upper, dir_fd=fd)
+
+    def search(path: bytes, depth: int) -> bool:
+        st = disk.stat(path, dir_fd=fd, follow_symlinks=False)
+        if depth == 3:
+            return not is_symlink_alone(st)
+        disk.chmod(path, mode_bits.S_IMODE(st.st_mode), dir_fd=fd)  # copies it up: a lower directory is merged now
+        if _merge_signs(disk, fd, path) == unmerged:
+            return False
+        directory = disk.open(path, READ_DIRECTORY, dir_fd=fd)
+        try:
+            names = [os.fsencode(name) for name in disk.listdir(directory) if depth or len(name) == 2]
+        finally:
+            disk.close(directory)
+        return any(search(path + b"/" + name, depth + 1) for name in names)
+
+    return search(b".", 0)
+
+
+def _merge_signs(disk: Disk, fd: int, path: bytes) -> tuple[bool, bool]:
+    """Return whether a directory has a link count of 1, and whether it refuses SEEK_END.
+
+    overlayfs does both for a directory that it merges from several layers. Btrfs does the first and tmpfs the second
+    for every directory, so compare the result with that of a directory that is only in the upper layer.
+    """
+    directory = disk.open(path, READ_DIRECTORY, dir_fd=fd)
+    try:
+        one_link = disk.fstat(directory).st_nlink == 1
+        with suppress(OSError):
+            disk.lseek(directory, 0, os.SEEK_END)
+            return one_link, False
+        return one_link, True
+    finally:
+        disk.close(directory)
 
 
 def _give_new(disk: Disk, root_fd: int, fd: int) -> None:

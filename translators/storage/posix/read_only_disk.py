@@ -13,7 +13,6 @@ import tempfile
 from contextlib import closing, suppress
 from typing import Any, NoReturn
 
-from volgraph.graph import fail
 from volgraph.graph.disk import Disk
 
 CHANGING_CALLS = (
@@ -26,17 +25,18 @@ CHANGING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
 class ReadOnlyDisk(Disk):
     """A disk that refuses every change. Its databases are copies in memory, because sqlite must write even to read a
-    database that has a log."""
+    database that has a log. `reason` is the message of each refusal."""
 
-    def __init__(self, disk: Disk) -> None:
+    def __init__(self, disk: Disk, reason: str = os.strerror(errno.EROFS)) -> None:
         self._disk = disk
+        self._reason = reason
         calls = {name: getattr(disk, name) for name in dir(Disk) if not name.startswith("_")}
-        calls |= dict.fromkeys(CHANGING_CALLS, _refuse)
+        calls |= dict.fromkeys(CHANGING_CALLS, self._refuse)
         self.__dict__.update(calls, open=self._open, database=self._database)
 
     def _open(self, path: Any, flags: int, *args: Any, **more: Any) -> int:
         if flags & CHANGING_FLAGS:
-            _refuse()
+            self._refuse()
         return self._disk.open(path, flags, *args, **more)
 
     def _database(self, path: str) -> sqlite3.Connection:
@@ -50,6 +50,5 @@ class ReadOnlyDisk(Disk):
                 database.backup(in_memory)
         return in_memory
 
-
-def _refuse(*_: object, **__: object) -> NoReturn:
-    raise fail(errno.EROFS)
+    def _refuse(self, *_: object, **__: object) -> NoReturn:
+        raise OSError(errno.EROFS, self._reason)
