@@ -42,6 +42,14 @@ DAMAGED = frozenset((errno.EUCLEAN, errno.EBADMSG))
 """The errors of a file system that has found one object of its own damaged. The object cannot be read, replaced or
 removed until a person repairs the file system. It is neither missing nor good."""
 
+UNUSABLE: Mapping[int | None, str] = {
+    errno.EXDEV: "it is a mount point or a Btrfs subvolume, which a brick does not enter",
+    errno.E2BIG: "its extended attributes leave no space for a gfid: remove the largest on the brick",
+    errno.EPERM: "it cannot be given a gfid: clear its immutable or append-only flag on the brick (chattr -ia)",
+}
+"""The errors of a lookup that concern one intact directory entry, with their causes. A listing or a heal reports that
+entry and continues. It must not treat the entry as missing."""
+
 
 def errno_of(error: OSError) -> int:
     """The errno of an error. One that was raised with a text alone has that of its class; a plain OSError, EIO."""

@@ -9,7 +9,7 @@ from typing import AnyStr, Generic, TypeVar
 
 from volgraph.graph import NULL_GFID, Entry, Fd, Gfid, Iatt, Loc, Stat, fail
 from volgraph.graph.at_once import listed_at_once
-from volgraph.graph.errors import DAMAGED
+from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.lazy_attrs import define, frozen
 
 from .caller import Caller
@@ -146,8 +146,8 @@ async def with_attributes(caller: Caller, directory: Gfid) -> Listed[tuple[bytes
     """Names and attributes of a directory.
 
     A listing has no attributes for a name whose copies may differ, or for a new file that a brick has just found. Such
-    a name is looked up. If it is gone by then, it is left out. If it is in conflict, or if its disk is away or finds it
-    damaged, only its kind is known.
+    a name is looked up. If it is gone by then, it is left out. If it is in conflict, damaged, unusable or on an offline
+    disk, only its kind is known.
     """
     listed, paths = await entries(caller, directory), Paths(caller)
     at_once = LOOKUPS_AT_ONCE if caller.waits_for_others else 1
@@ -167,6 +167,6 @@ async def _looked_up(paths: Paths, directory: Gfid, entry: Entry) -> Iatt | None
     try:
         return (await paths.child(directory, entry.name)).iatt
     except OSError as error:
-        if error.errno not in (errno.EIO, errno.ENOTCONN, *DAMAGED):
+        if error.errno not in (errno.EIO, errno.ENOTCONN, *DAMAGED, *UNUSABLE):
             raise
         return OnlyKind(entry.gfid or NULL_GFID, Stat(entry.kind << 12, st_nlink=0), why=error.errno or errno.EIO)

@@ -146,7 +146,10 @@ async def tree(args: argparse.Namespace, volume: Volume, where: VolumePath) -> N
         print(f"{lead}{lines.end if last else lines.fork}{shown}")
         counts[not entry.is_dir()] += 1
         if entry.is_dir():
-            branches, error = await _branches(volume, entry.path, lead + (lines.gap if last else lines.bar))
+            try:
+                branches, error = await _branches(volume, entry.path, lead + (lines.gap if last else lines.bar))
+            except OSError as unreadable:  # reported after the rest of the tree
+                branches, error = [], unreadable
             todo += branches
             broken_off = broken_off or error
     directories, others = counts

@@ -56,7 +56,7 @@ def found_lines(found: Sequence[Finding], spec: SpecWords, path: str = "/", limi
 
 def is_left(found: Sequence[Finding]) -> bool:
     """Whether anything is left for a person to do."""
-    return any(each.kind not in ("adopted", "discarded", "empty", "few", "older") for each in found)
+    return any(each.kind not in ("adopted", "discarded", "empty", "few", "older", "skipped") for each in found)
 
 
 def found_as_json(found: Sequence[Finding]) -> list[dict[str, Any]]:

@@ -188,6 +188,8 @@ class Copies:
     """Copies that the spec leaves out, and that a person has taken out for good since this program has started."""
     told_of_moves: bool = field(init=False, default=False)
     """The log has said that a listing may lack directories until a heal."""
+    skipped_mounts: set[tuple[Gfid, bytes, int]] = field(init=False, factory=set)
+    """The mount points inside bricks that have been logged, as directory, name and child."""
     parted: set[Gfid] = field(init=False, factory=set)
     """Long files that a person has renamed on some copies, so that they have several names. They cannot be written
     until a heal has made a file of its own for each name."""

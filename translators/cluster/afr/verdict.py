@@ -77,7 +77,7 @@ def risks_of(quorum: Quorum) -> list[str]:
 
 # --- errors ------------------------------------------------------------------------------------------------------
 
-_TELLING = (errno.ENODATA, errno.ENOENT, errno.ESTALE, errno.ENOSPC)
+_TELLING = (errno.EXDEV, errno.ENODATA, errno.ENOENT, errno.ESTALE, errno.ENOSPC)
 """The errors that tell a caller most, the best first."""
 
 

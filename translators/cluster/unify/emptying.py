@@ -31,7 +31,7 @@ from volgraph.translators.storage.posix import Posix
 from . import directory_heal
 from .copies_kept import copies_kept
 from .copying import clear_staging
-from .found_by_fsck import found_by_fsck, is_damaged
+from .found_by_fsck import found_by_fsck, why_unreadable
 from .hidden import STAGING
 from .holders import entry_at
 from .known_disks import note_too_few_copies, read_draining, set_draining
@@ -47,7 +47,7 @@ from .rescuing import Rescue, can_be_rescued
 from .schedulers import Scheduler
 from .strays import is_of_disk
 from .transaction import read_settled
-from .verdict import ABSENT, DAMAGED_THERE
+from .verdict import ABSENT
 
 AT_ONCE = 4
 """How many files are on their way at the same time."""
@@ -381,8 +381,8 @@ class Moving:
                     continue
                 held = await self._on_source(entry, loc)
                 if known is None or held is None or known.iatt.gfid != held.gfid:
-                    if held is None and await is_damaged(members, self.source, loc):
-                        yield Left(path, DAMAGED_THERE)
+                    if held is None and (why := await why_unreadable(members, self.source, loc)):
+                        yield Left(path, why)
                     elif held is None or not await is_at(members, members.namespace, held.gfid, Loc(held.gfid)):
                         yield Left(path, "only this disk has it: heal --adopt enters it")
                     elif held.is_dir:  # a full disk has not moved it yet

@@ -8,18 +8,19 @@ import errno
 from contextlib import suppress
 
 from volgraph.graph import ROOT_LOC, Call, Iatt, Loc, Translator, fan_out
-from volgraph.graph.errors import DAMAGED
+from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.whole_listing import entries_of
 
 from .hidden import LOST_AND_FOUND
 from .members import Members
 from .paying import is_at
+from .verdict import DAMAGED_THERE
 
 
-async def is_damaged(members: Members, child: Translator, loc: Loc) -> bool:
-    """Does the object wait for fsck?"""
+async def why_unreadable(members: Members, child: Translator, loc: Loc) -> str:
+    """Return why a child's entry is damaged or unusable, or "" if it is neither."""
     (there,) = await fan_out((child,), Translator.lookup, members.own_call(), loc)
-    return there.errno in DAMAGED
+    return DAMAGED_THERE if there.errno in DAMAGED else UNUSABLE.get(there.errno, "")
 
 
 async def found_by_fsck(members: Members, child: Translator) -> list[tuple[Loc, Iatt]]:

@@ -16,6 +16,7 @@ from contextlib import suppress
 from time import localtime, strftime
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Gfid, Iatt, Loc, State, Translator, fail
+from volgraph.graph.errors import UNUSABLE
 from volgraph.graph.keys import NAMELESS_KEY
 from volgraph.graph.lazy_attrs import define, field, frozen
 from volgraph.graph.replies import DIRECTORY
@@ -27,7 +28,7 @@ from . import directory_heal
 from .adopting import adopt_copy, adopt_directory, adopt_file, holder_of_original, present_ones_first
 from .blame import remembered
 from .copying import clear_staging
-from .found_by_fsck import found_by_fsck, is_damaged
+from .found_by_fsck import found_by_fsck, why_unreadable
 from .hidden import STAGING, is_hidden
 from .holders import find
 from .known_disks import note_doubles, note_lost, note_too_few_copies, nothing_is_lost, set_draining
@@ -63,7 +64,7 @@ class Finding:
     """`kind`: `stray`, `double` or `lost` for what is left to a person; `adopted` for a stray that was entered; `few`
     if files have fewer copies than their pattern asks for, with their number in `note`; `discarded` for a lost file of
     which the name was removed; `empty` for children without files while a namespace was built; `older` for a file that
-    has gone back in time, as with a disk that was restored."""
+    has gone back in time, as with a disk that was restored; `skipped` for a mount point inside a child."""
 
     kind: str
     path: bytes
@@ -422,8 +423,9 @@ class LookingOver:
             loc, at = Loc(parent=directory, name=name), _inside(path, name)
             if loc == STAGING or (known is None and is_of_disk(loc)):
                 continue
-            if entry.iatt is None and await is_damaged(self.members, child, loc):
-                self._report("failed", at, (child,), DAMAGED_THERE)
+            if entry.iatt is None and (why := await why_unreadable(self.members, child, loc)):
+                is_foreign = known is None and why == UNUSABLE[errno.EXDEV]
+                self._report("skipped" if is_foreign else "failed", at, (child,), why)
                 continue
             if known is not None and entry.iatt is None and await self._is_listed_blindly(child, loc, known[0]):
                 continue

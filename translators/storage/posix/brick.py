@@ -23,6 +23,7 @@ from .last_equal import LastEqualOnDisk
 from .marks import Marks
 from .metadata import InodeMetadata
 from .missed_record import RecordOnDisk
+from .mounts import types_by_mount_point
 from .moved_directories import MovedDirectories
 from .owner import Owner
 from .places import Found, itself, link_to, where
@@ -42,6 +43,8 @@ UNCLEANED_MAX = 1 << 10
 """How many failed clean-ups are remembered. The sweep after the next start finds the rest."""
 
 LINK_REFUSED = frozenset((errno.EPERM, errno.EACCES, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, errno.EXDEV))
+_OF_A_MOUNT = frozenset((errno.ENOTCONN, errno.ESTALE, errno.EHOSTDOWN, errno.EACCES))
+"""What stat returns for a mount whose server is gone, or for another user's FUSE mount."""
 _NO_ACL = frozenset((errno.ENODATA, errno.EOPNOTSUPP))
 
 
@@ -244,6 +247,8 @@ class Brick:
             self.check_root()
             raise
         except OSError as error:
+            if error.errno in _OF_A_MOUNT and self._is_mount_point(dir_fd, name):
+                raise fail(errno.EXDEV, os.fsdecode(name)) from None
             raise self._of_one_object(error, os.fsdecode(name)) from None
         if st.st_dev != self.device:
             raise fail(errno.EXDEV, os.fsdecode(name))
@@ -290,6 +295,12 @@ class Brick:
         except OSError:
             return None
         return Iatt(gfid, st, 1)
+
+    def _is_mount_point(self, dir_fd: int, name: bytes) -> bool:
+        """Consult the mount table, for an entry that cannot be examined itself."""
+        with suppress(OSError):
+            return os.path.join(self.disk.readlink(link_to(dir_fd)), name) in types_by_mount_point(self.disk.mounts())
+        return False
 
     def _of_one_object(self, error: OSError, subject: str) -> OSError:
         """The error for an object that the disk cannot look at. Some file systems say EIO of a single damaged one. If

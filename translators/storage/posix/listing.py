@@ -20,7 +20,7 @@ from volgraph.graph import (
     ReadyReply,
     fail,
 )
-from volgraph.graph.errors import DAMAGED
+from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.lazy_attrs import define
 
 from ..heal_index import INDEX_OF_GFID
@@ -152,22 +152,18 @@ class ListingFops:
         return Entry(name, number, kind)
 
     def _full_entry(self, call: Call, slot: OpenDirectory, name: bytes, kind: int, number: int) -> Entry | None:
-        """None if the name is gone by now. An object that the disk finds damaged has a name and no attributes, as in
+        """None if the name is gone by now. A damaged or unusable object has a name and no attributes, as in
         `ls -l`: it must not hide the others."""
         try:
             found = self.node.brick.find_and_repair(slot.gfid, slot.fd, name)
         except FileNotFoundError:
             return None
-        except PermissionError:  # the directory may be read, but not searched
-            if call.pid < 0:
-                raise
-            return Entry(name, number)
         except OSError as error:
-            if error.errno in DAMAGED:
-                return Entry(name, number, kind)
-            if error.errno != errno.EXDEV:
+            if error.errno == errno.EACCES and call.pid >= 0:  # the directory may be read, but not searched
+                return Entry(name, number)
+            if error.errno not in DAMAGED and error.errno not in UNUSABLE:
                 raise
-            return Entry(name, number, mode_bits.S_IFDIR >> 12)  # another file system is mounted there
+            return Entry(name, number, kind)
         kind = found.st.st_mode >> 12
         if found.gfid == NULL_GFID:
             return Entry(name, number, kind)

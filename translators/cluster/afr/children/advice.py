@@ -8,9 +8,10 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Collection
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Loc, Translator, fan_out
 from volgraph.graph.whole_listing import NO_FILES, entries_of
 
 from ..changelog import Record
@@ -39,6 +40,20 @@ async def _unmarked_names(afr: ReplicaSet, child: int) -> set[bytes] | None:
     if Record.read(afr.copies.keys, found.xdata).marked:
         return None
     return await _names(afr, child)
+
+
+async def _drop_mount_points(afr: ReplicaSet, names: dict[str, set[bytes]]) -> None:
+    """Remove mount points from each replica's names, up to the first real difference. No heal would copy them."""
+    common = set.intersection(*names.values()) if names else set()
+    for replica, there in names.items():
+        child = afr.children[afr.copies.names.index(replica)]
+        for name in sorted(there - common):
+            (found,) = await fan_out(
+                [child], Translator.lookup, afr.copies.own_call(), Loc(parent=ROOT_GFID, name=name)
+            )
+            if found.errno != errno.EXDEV:
+                break
+            there.remove(name)
 
 
 async def _go_on_differing(afr: ReplicaSet, one: str, other: str, differing: set[bytes]) -> bool:
@@ -75,6 +90,7 @@ async def advice(afr: ReplicaSet) -> str:
         if found is None:
             return ""
         names[afr.copies.name_of(child)] = found
+    await _drop_mount_points(afr, names)
     full = next((name for name in names if names[name]), "")
     if not full and not afr.pending_names and (away := [name for name in afr.copies.names if name not in names]):
         return only_empty_ones(names, away)

@@ -296,7 +296,8 @@ class Crawler:
                 except OSError as error:
                     # EIO: a unify has lost a file of this directory. ENOTCONN: a part of a distribute is away.
                     partly_away = error.errno == errno.ENOTCONN and len(copies_below(self.afr.children[number])) > 1
-                    if error.errno not in (*DAMAGED, errno.EIO) and not (partly_away and number in self.afr.copies.up):
+                    is_local = error.errno in (*DAMAGED, errno.EIO, errno.EXDEV)  # EXDEV: a mount hides it
+                    if not is_local and not (partly_away and number in self.afr.copies.up):
                         raise
                     continue  # the heal of the directory itself tells of it
                 has[number] = {iatt.gfid for iatt in listed}

@@ -11,14 +11,14 @@ disk was restored from a backup that has no extended attributes.
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 
 import anyio.lowlevel
 import attrs
 
 from volgraph.graph import Entry, Gfid, Iatt, Loc, ObjectsChanged
-from volgraph.graph.errors import DAMAGED
+from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import Stood
 from volgraph.graph.replies import FILE
@@ -43,13 +43,17 @@ class Adoption:
     changed: bool = field(init=False, default=False)
     damaged: dict[bytes, set[int]] = field(init=False, factory=dict)
     """By name, the children on which something damaged stands there."""
+    unusable: dict[bytes, dict[int, int | None]] = field(init=False, factory=dict)
+    """By name and child, the errno of an entry that the brick cannot use (see `UNUSABLE`)."""
+    without_gfid: set[bytes] = field(init=False, factory=set)
+    """The names at which an object got no gfid, because another child's entry is damaged or unusable."""
 
     async def at(self, name: bytes) -> dict[int, Iatt]:
         """What each child has at one name; objects without a gfid are left out. They get one when the whole directory
         is healed."""
         holding: dict[int, Iatt] = {}
         for child in self.healing.members:
-            with suppress(FileNotFoundError):
+            with suppress(FileNotFoundError), self._noting_unusable(name, child):
                 place = Loc(parent=self.healing.gfid, name=name)
                 iatt = await attributes_of(self.healing.child(child), self.healing.call, place)
                 if iatt is not None:
@@ -74,21 +78,34 @@ class Adoption:
                 except FileNotFoundError:
                     continue  # a program on the disk itself has renamed or removed it since
                 except OSError as error:
-                    if error.errno not in DAMAGED:
+                    if error.errno in UNUSABLE:
+                        self.unusable.setdefault(entry.name, {})[child] = error.errno
+                    elif error.errno in DAMAGED:
+                        self.damaged.setdefault(entry.name, set()).add(child)
+                    else:
                         raise
-                    self.damaged.setdefault(entry.name, set()).add(child)
                     continue
                 if iatt is None:
                     nameless.setdefault(entry.name, {})[child] = entry.kind
                 else:
                     holders.setdefault(entry.name, {})[child] = iatt
         for name, kinds in nameless.items():
-            if name in self.damaged:
+            if name in self.damaged or name in self.unusable:
+                self.without_gfid.add(name)
                 continue
             await anyio.lowlevel.checkpoint()
             await self._part_backups(name, kinds, holders)
             await self._adopt(name, kinds, holders.setdefault(name, {}))
         return {name: holding for name, holding in holders.items() if holding}
+
+    @contextmanager
+    def _noting_unusable(self, name: bytes, child: int) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            if error.errno not in UNUSABLE:
+                raise
+            self.unusable.setdefault(name, {})[child] = error.errno
 
     async def _listed(self, child: int) -> list[Entry]:
         """Damaged: the disk cannot list the directory. The next pass goes on without this copy, if it may."""
@@ -183,8 +200,9 @@ class Adoption:
         it; or a program on the disk itself has taken the name away."""
         asking = self.healing.call.with_xdata({"gfid-req": gfid})
         try:
-            return (await self.healing.child(child).lookup(asking, Loc(parent=self.healing.gfid, name=name))).iatt
+            with self._noting_unusable(name, child):
+                return (await self.healing.child(child).lookup(asking, Loc(parent=self.healing.gfid, name=name))).iatt
         except OSError as error:
-            if error.errno in (errno.ENODATA, errno.ENOENT):
-                return None
-            raise
+            if error.errno not in (errno.ENODATA, errno.ENOENT):
+                raise
+        return None

@@ -6,6 +6,7 @@ lacks is put there.
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 from collections import defaultdict
@@ -13,10 +14,11 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from typing import TYPE_CHECKING
 
 from volgraph.graph import NULL_GFID, Gfid, Iatt, Loc, ObjectsChanged
-from volgraph.graph.errors import DAMAGED
+from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import LACKED, Missed, copy_tag
 from volgraph.translators.cluster.file_names import is_kept_version
+from volgraph.volspec.errors import printable
 
 from ..changelog import Kind
 from ..on_record import keeps_record, missed_by_copies
@@ -38,6 +40,7 @@ from .report import MOVED_ELSEWHERE, Conflict
 from .simple_files import BYTES_MAX
 from .stand_ins import nobody_has_bytes
 from .versions import remember_versions
+from .whereabouts import path_of_directory
 
 if TYPE_CHECKING:
     from .disk_to_disk import DiskToDisk
@@ -176,6 +179,7 @@ class Names:
         adoption = Adoption(self.healing, self.judge, self.found)
         self.holders = {name: await adoption.at(name)} if name else await adoption.names()
         self.changed, self.damaged = adoption.changed, adoption.damaged
+        await self._skip_unusable(adoption)
         self.beside_damaged = {name: self.holders.pop(name) for name in self.damaged if name in self.holders}
         await self._bring_back()
         await self._drop_without_bytes()
@@ -190,6 +194,25 @@ class Names:
                 self.split += error.conflicts
         for name, holding in self.beside_damaged.items():
             self._keep_beside_damaged(name, holding)
+
+    async def _skip_unusable(self, adoption: Adoption) -> None:
+        """Report the entries that a brick cannot use, and leave their names unchanged on every replica.
+
+        A mount point at a name that the volume does not use is not part of the volume, and only gets a warning. Any
+        other such entry is or hides data that is not replicated, so the directory stays pending.
+        """
+        afr = self.healing.afr
+        for name, errors in sorted(adoption.unusable.items()):
+            is_used = bool(self.holders.pop(name, None)) or name in adoption.without_gfid or name in self.judge.missed
+            for child, code in sorted(errors.items()):
+                message = f"{_text(name)} is skipped on {self.healing.name(child)}: {UNUSABLE[code]}"
+                if is_used or code != errno.EXDEV:
+                    self.problems.append(message)
+                    self.met_errors = True
+                elif (key := (self.healing.gfid, name, child)) not in afr.copies.skipped_mounts:
+                    afr.copies.skipped_mounts.add(key)
+                    directory = await path_of_directory(afr, self.healing.gfid) or b"a directory"
+                    log.warning("%s: %s", afr.name, printable(f"in {_text(directory)}, {message}"))
 
     def _keep_beside_damaged(self, name: bytes, holding: dict[int, Iatt]) -> None:
         """Something damaged stands at this name on one copy, and may be what is right. So the others lose nothing here.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 
 from volgraph.graph import Call, Entry, Gfid, Iatt, Loc, Translator
-from volgraph.graph.errors import DAMAGED
+from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.whole_listing import entries_of as entries_of
 
 ASIDE = b".volgraph-healing-"
@@ -23,8 +23,8 @@ async def list_directory(
     child: Translator, call: Call, gfid: Gfid, needs_all: bool = False
 ) -> list[tuple[bytes, Iatt]]:
     """All names of a directory, with their attributes. Objects without a gfid are left out: a person has put them
-    there. So are damaged ones, unless the caller `needs_all`, as before the directory is removed: then the error is
-    raised."""
+    there. So are damaged and unusable ones, unless the caller `needs_all`, as before the directory is removed: then the
+    error is raised."""
     return [(name, iatt) for name, iatt in await list_all(child, call, gfid, needs_all) if iatt is not None]
 
 
@@ -42,7 +42,8 @@ async def list_all(
     child: Translator, call: Call, gfid: Gfid, needs_all: bool = False
 ) -> list[tuple[bytes, Iatt | None]]:
     """All names of a directory, with their attributes. These are None for an object that has no gfid yet, for one that
-    a program on the disk itself takes away meanwhile, and for a damaged one, unless the caller `needs_all`."""
+    a program on the disk itself takes away meanwhile, and for a damaged or unusable one, unless the caller
+    `needs_all`."""
     found = list[tuple[bytes, Iatt | None]]()
     for entry in await entries_of(child, call, gfid, attributes=True):
         iatt = entry.iatt
@@ -50,7 +51,7 @@ async def list_all(
             try:
                 iatt = await attributes_of(child, call, Loc(parent=gfid, name=entry.name))
             except OSError as error:
-                if needs_all or error.errno not in (*DAMAGED, errno.ENOENT):
+                if needs_all or error.errno not in (*DAMAGED, *UNUSABLE, errno.ENOENT):
                     raise
         found.append((entry.name, iatt))
     return found

@@ -6,7 +6,7 @@ import errno
 from collections.abc import Collection, Sequence
 
 from volgraph.graph import Call, Gfid, Iatt, Loc, Xdata, fail
-from volgraph.graph.errors import CopiesDiffer
+from volgraph.graph.errors import UNUSABLE, CopiesDiffer
 
 from ..changelog import Kind
 from ..copies import QUICK_BYTES_MAX
@@ -50,6 +50,8 @@ async def give_gfid(
                     await owe_contents(afr, own, Gfid(wanted), child, blaming)
             outcomes = await look(afr, call, loc, {**(asked or {}), "gfid-req": wanted})
             found = [outcome.value.iatt for outcome in outcomes.values() if outcome.value is not None]
+            if not found and (unusable := [each for each in outcomes.values() if each.errno in UNUSABLE]):
+                raise fail(unusable[0].errno, loc.name)
             if nameless and len(found) > 1 and all(iatt.is_file for iatt in found):
                 afr.copies.saved_anew.add(found[0].gfid)  # one name does not make them copies of each other
     refusing = [child for child in saved if child in outcomes and outcomes[child].errno == errno.ENODATA]

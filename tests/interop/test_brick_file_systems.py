@@ -1,0 +1,366 @@
+"""Bricks on real file systems: full xattr space on ext4, overlays, and entries that a brick cannot use."""
+
+import errno
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+import volgraph
+from volgraph.translators import Posix
+
+pytestmark = [pytest.mark.interop, pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")]
+
+MIRROR = "type cluster/afr\n option self-heal-daemon off\n subvolumes a b"
+POOL = "type cluster/unify\n option namespace names\n subvolumes a b"
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def write_spec(top: str = MIRROR, directory: str = ".", metadata: str = "xattr") -> str:
+    text = ""
+    for name in ("a", "b", "names") if top == POOL else ("a", "b"):
+        Path(directory, name).mkdir(parents=True, exist_ok=True)
+        options = f" option directory {name}\n option metadata {metadata}\n"
+        text += f"volume {name}\n type storage/posix\n{options}end-volume\n"
+    Path(directory, "v.vol").write_text(f"{text}volume top\n {top}\nend-volume\n")
+    return f"{directory}/v.vol"
+
+
+def command(*words: str) -> tuple[int, str]:
+    done = subprocess.run([sys.executable, "-m", "volgraph", *words], capture_output=True, text=True, timeout=60)
+    return done.returncode, done.stdout + done.stderr
+
+
+@contextmanager
+def mounted(point: str, *words: str) -> Iterator[None]:
+    if not os.path.exists(point):
+        os.makedirs(point)
+    done = subprocess.run(["mount", *words, point], capture_output=True, text=True)
+    if done.returncode:
+        pytest.skip(f"cannot mount a file system here: {done.stderr.strip()}")
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", point], check=True)
+
+
+def file_system(point: str, kind: str) -> AbstractContextManager[None]:
+    if kind == "tmpfs":
+        return mounted(point, "-t", "tmpfs", "tmpfs")
+    if not shutil.which(f"mkfs.{kind}"):
+        pytest.skip(f"needs mkfs.{kind}")
+    mebibytes, options = {"ext4": (32, ("-b", "4096", "-I", "256")), "xfs": (320, ()), "btrfs": (128, ())}[kind]
+    with open(f"{point}.img", "wb") as image:
+        image.truncate(mebibytes << 20)
+    subprocess.run([f"mkfs.{kind}", "-q", *options, f"{point}.img"], check=True)
+    return mounted(point, "-o", "loop", f"{point}.img")
+
+
+@contextmanager
+def offline(brick: str) -> Iterator[None]:
+    os.rename(brick, "offline")
+    yield
+    os.rename("offline", brick)
+
+
+# --- xattr space ------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def on_ext4() -> Iterator[None]:
+    with file_system("disk", "ext4"):
+        os.chdir("disk")
+        yield
+        os.chdir("..")
+
+
+def fill_xattrs(setxattr, path: str) -> int:
+    """Fill the block and the inode as far as `setxattr` allows. Return the size of the largest value."""
+    sizes = []
+    for key, most in (("user.large", 4200), ("user.rest", 100), ("user.x", 100)):
+        for size in range(most, -1, -4):
+            with suppress(OSError):
+                setxattr(path, key, bytes(size))
+                sizes.append(size)
+                break
+    return sizes[0]
+
+
+@pytest.mark.usefixtures("on_ext4")
+@pytest.mark.parametrize("metadata", ["xattr", "sidecar"])
+def test_the_changelog_fits_beside_the_largest_xattrs_that_a_mirror_accepts(metadata: str) -> None:
+    spec = write_spec(metadata=metadata)
+    with volgraph.open_sync(spec) as vol:
+        vol.mkdir("/d")
+        vol.write_bytes("/f", b"old")
+        assert min(fill_xattrs(vol.setxattr, path) for path in ("/f", "/d")) > 3400
+        fill_xattrs(vol.setxattr, "/")
+        with pytest.raises(OSError) as caught:
+            vol.setxattr("/f", "user.more", bytes(200))
+        assert caught.value.errno == errno.E2BIG
+    with offline("b"), volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/f", b"newer")
+        vol.chmod("/f", 0o600)
+        vol.rename("/f", "/d/f")
+    with volgraph.open_sync(spec) as vol:
+        assert vol.heal().clean
+    assert Path("b/d/f").read_bytes() == b"newer"
+    assert "trusted.volgraph.pad" not in os.listxattr("a/d/f")
+
+
+@pytest.mark.usefixtures("on_ext4")
+def test_a_brick_without_a_mirror_reserves_nothing() -> None:
+    os.mkdir("a")
+    with volgraph.open_sync(Posix("a", directory=os.path.abspath("a"))) as vol:
+        vol.write_bytes("/f", b"")
+        assert fill_xattrs(vol.setxattr, "/f") > 4000
+
+
+@pytest.mark.usefixtures("on_ext4")
+def test_a_change_whose_changelog_would_not_fit_is_refused_before_it_begins() -> None:
+    spec = write_spec()
+    with volgraph.open_sync(spec) as vol:
+        vol.mkdir("/d")
+        for path in ("/f", "/d/old"):
+            with vol.open(path, "w") as file:  # leaves the dirty key, so the next pre-op itself fits
+                file.write(b"old")
+    for path in ("a/f", "a/d", "b/f", "b/d"):
+        fill_xattrs(os.setxattr, path)
+    with offline("b"), volgraph.open_sync(spec) as vol:
+        for path in ("/f", "/d/new"):
+            with pytest.raises(OSError) as caught:
+                vol.write_bytes(path, b"newer")
+            assert caught.value.errno == errno.E2BIG
+        assert (vol.read_bytes("/f"), vol.listdir("/d")) == (b"old", ["old"])
+    with volgraph.open_sync(spec) as vol:
+        vol.removexattr("/f", "user.large")
+        vol.write_bytes("/f", b"newer")
+        assert vol.heal().clean
+    assert Path("a/f").read_bytes() == Path("b/f").read_bytes() == b"newer"
+
+
+def test_an_xattr_that_only_one_replica_can_store_is_not_reported_as_a_full_disk() -> None:
+    with file_system("a", "ext4"), file_system("b", "xfs"):
+        spec = write_spec()
+        with volgraph.open_sync(spec) as vol:
+            vol.write_bytes("/f", b"x")
+            vol.setxattr("/f", "user.stream", bytes(20000))
+        status, output = command("heal", spec)
+        assert status == 1
+        assert "exceed the limit of the file system of a" in output
+        assert "has no room" not in output
+        with volgraph.open_sync(spec) as vol:
+            vol.removexattr("/f", "user.stream")
+            assert vol.heal().clean
+
+
+# --- overlays ---------------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def layers(kind: str = "ext4") -> Iterator[ExitStack]:
+    """Yield a stack with which `mount_overlay` mounts `layers/lower` at `merged`."""
+    with file_system("layers", kind), ExitStack() as stack:
+        for name in ("lower", "upper", "work"):
+            os.mkdir(f"layers/{name}")
+        yield stack
+
+
+def mount_overlay(stack: ExitStack, index: str = "off") -> None:
+    options = f"lowerdir=layers/lower,upperdir=layers/upper,workdir=layers/work,index={index}"
+    stack.enter_context(mounted("merged", "-t", "overlay", "-o", options, "overlay"))
+
+
+@pytest.mark.parametrize(
+    ("kind", "metadata"),
+    [("ext4", "xattr"), ("ext4", "sidecar"), ("xfs", "xattr"), ("tmpfs", "xattr"), ("btrfs", "xattr")],
+)
+def test_a_brick_with_files_in_a_lower_layer_is_read_only(kind: str, metadata: str) -> None:
+    with layers(kind) as stack:
+        with volgraph.open_sync(write_spec(directory="layers/lower", metadata=metadata)) as vol:
+            vol.write_bytes("/f", b"old")
+        mount_overlay(stack)
+        for _ in range(2):  # the first start copies up some directories
+            with volgraph.open_sync(Posix("a", directory=os.path.abspath("merged/a"))) as vol:
+                with pytest.raises(OSError) as caught:
+                    vol.write_bytes("/f", b"newer")
+                assert caught.value.errno == errno.EROFS
+                assert "lower layer" in str(caught.value)
+                assert vol.read_bytes("/f") == b"old"
+
+
+def test_a_mirror_in_a_lower_layer_reports_the_reason_and_the_remedy_works() -> None:
+    with layers() as stack:
+        with volgraph.open_sync(write_spec(directory="layers/lower")) as vol:
+            vol.write_bytes("/f", b"old")
+        mount_overlay(stack)
+        with pytest.raises(OSError, match="lower layer"), volgraph.open_sync("merged/v.vol") as vol:
+            vol.write_bytes("/f", b"newer")
+        assert "cp -a" in command("status", "merged/v.vol")[1]
+        subprocess.run(["cp", "-a", "merged", "copy"], check=True)
+    with volgraph.open_sync("copy/v.vol") as vol:
+        assert vol.read_bytes("/f") == b"old"
+        vol.write_bytes("/f", b"newer")
+    assert Path("copy/b/f").read_bytes() == b"newer"
+
+
+@pytest.mark.parametrize("lower", ["nothing", "plain files", "empty bricks", "indexed bricks"])
+def test_other_bricks_on_an_overlay_keep_their_writes(lower: str) -> None:
+    with layers() as stack:
+        spec = write_spec(directory="layers/lower")
+        if lower == "plain files":
+            Path("layers/lower/a/f").write_bytes(b"old")
+        elif lower != "nothing":
+            with volgraph.open_sync(spec) as vol:
+                if lower == "indexed bricks":
+                    vol.write_bytes("/f", b"old")
+        mount_overlay(stack, "on" if lower == "indexed bricks" else "off")
+        for contents in (b"newer", b"newest"):
+            with volgraph.open_sync("merged/v.vol") as vol:
+                vol.write_bytes("/f", contents)
+                assert vol.heal(verify=True).clean
+            assert Path("merged/a/f").read_bytes() == Path("merged/b/f").read_bytes() == contents
+
+
+# --- unusable entries -------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def dead_mount(point: str) -> Iterator[None]:
+    """Mount a FUSE file system whose server has exited, so that stat fails with ENOTCONN."""
+    os.mkdir(point)
+    with open("/dev/fuse", "r+b", buffering=0) as device:
+        options = f"fd={device.fileno()},rootmode=40000,user_id=0,group_id=0"
+        mount = ["mount", "-i", "-t", "fuse", "-o", options, "dead", point]
+        if subprocess.run(mount, pass_fds=[device.fileno()]).returncode:
+            pytest.skip("cannot mount FUSE here")
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", point], check=True)
+
+
+@pytest.mark.parametrize("bricks", ["a", "b", "ab"])
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_a_mount_inside_a_replica_is_skipped(bricks: str, is_dead: bool) -> None:
+    spec = write_spec()
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/old", b"x")
+    with offline("b"), volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/new", b"x")
+    with ExitStack() as stack:
+        for point in (f"{brick}/.snapshots" for brick in bricks):
+            stack.enter_context(dead_mount(point) if is_dead else file_system(point, "tmpfs"))
+        status, output = command("heal", spec)
+        assert (status, Path("b/new").read_bytes()) == (0, b"x"), output
+        assert output.count(f".snapshots is skipped on {bricks[0]}: it is a mount point") == 1
+        with volgraph.open_sync(spec) as vol:
+            assert sorted(entry.name for entry in vol.scandir("/")) == [".snapshots", "new", "old"]
+            with pytest.raises(OSError) as caught:
+                vol.write_bytes("/.snapshots", b"x")
+            assert caught.value.errno == errno.EXDEV
+            assert vol.heal(verify=True).clean
+
+
+def test_a_btrfs_subvolume_inside_a_replica_is_skipped() -> None:
+    with file_system("a", "btrfs"):
+        subprocess.run(["btrfs", "subvolume", "create", "a/.snapshots"], check=True, capture_output=True)
+        Path("a/f").write_bytes(b"x")
+        spec = write_spec()
+        status, output = command("heal", "--accept", "b", spec)
+        assert (status, Path("b/f").exists()) == (0, True), output
+        assert ".snapshots is skipped on a" in output
+        assert command("ls", f"{spec}:/") == (0, ".snapshots\nf\n")
+        assert command("status", "--check", spec)[0] == 0
+
+
+def test_tree_prints_the_entries_after_a_mount() -> None:
+    spec = write_spec()
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/last", b"x")
+    with file_system("a/first", "tmpfs"):
+        status, output = command("tree", f"{spec}:/")
+    assert status == 1
+    assert "last" in output
+    assert "/first: " in output
+
+
+@pytest.mark.usefixtures("on_ext4")
+def test_a_new_file_cannot_take_the_reserve() -> None:
+    spec = write_spec()
+    Path("f").write_bytes(b"x")
+    os.setxattr("f", "user.large", bytes(3900))
+    status, output = command("cp", "f", f"{spec}:/f")
+    assert (status, os.listdir("a")) == (1, [".glusterfs"])
+    assert "extended attributes are too large" in output
+
+
+def test_a_new_replica_is_filled_from_a_brick_with_a_mount_inside() -> None:
+    spec = write_spec()
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/f", b"x")
+    shutil.rmtree("b")
+    os.mkdir("b")
+    with file_system("a/.snapshots", "tmpfs"):
+        status, output = command("heal", "--accept", "b", spec)
+    assert (status, sorted(os.listdir("b"))) == (0, [".glusterfs", "f"]), output
+
+
+def test_a_mount_that_hides_a_directory_of_the_volume_removes_nothing() -> None:
+    spec = write_spec()
+    with volgraph.open_sync(spec) as vol:
+        vol.mkdir("/d")
+        vol.write_bytes("/d/f", b"x")
+    with offline("b"), volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/new", b"x")
+    with file_system("a/d", "tmpfs"), volgraph.open_sync(spec) as vol:
+        assert any("d is skipped on a" in item.reason for item in vol.heal(verify=True).pending)
+        assert sorted(entry.name for entry in vol.scandir("/")) == ["d", "new"]
+        assert os.listdir("a/d") == []
+        assert Path("b/new").exists()
+    assert Path("b/new").read_bytes() == Path("b/d/f").read_bytes() == b"x"
+    with volgraph.open_sync(spec) as vol:
+        assert vol.heal().clean
+
+
+@pytest.mark.usefixtures("on_ext4")
+@pytest.mark.parametrize("cause", ["immutable", "extended attributes"])
+def test_a_file_that_cannot_get_a_gfid_does_not_stop_the_heal(cause: str) -> None:
+    spec = write_spec()
+    with volgraph.open_sync(spec):
+        pass
+    for name in ("bad", "good"):
+        Path("a", name).write_bytes(b"x")
+    if cause == "immutable":
+        subprocess.run(["chattr", "+i", "a/bad"], check=True)
+    else:
+        fill_xattrs(os.setxattr, "a/bad")
+    with volgraph.open_sync(spec) as vol:
+        (left,) = vol.heal(verify=True).pending
+        assert "bad is skipped on a" in left.reason
+        assert cause in left.reason
+        assert Path("b/good").read_bytes() == b"x"
+        assert sorted(entry.name for entry in vol.scandir("/")) == ["bad", "good"]
+
+
+def test_a_mount_inside_a_pool_disk_is_skipped() -> None:
+    spec = write_spec(POOL)
+    Path("a/f").write_bytes(b"x")
+    with file_system("a/.snapshots", "tmpfs"):
+        status, output = command("heal", "--adopt", spec)
+        assert status == 0, output
+        assert "skipped      /.snapshots  on a  (it is a mount point" in output
+        with volgraph.open_sync(spec) as vol:
+            assert [entry.name for entry in vol.scandir("/")] == ["f"]
+        status, output = command("drain", spec, "a")
+        assert (status, Path("b/f").exists()) == (1, True), output
+        assert "it is a mount point" in output
