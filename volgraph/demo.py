@@ -17,8 +17,8 @@ import sys
 import sysconfig
 import tempfile
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -99,32 +99,49 @@ def step(text: str) -> None:
 
 @attrs.define
 class Server:
-    """The second process: `volgraph serve`, killed and started again on the same port."""
+    """A `volgraph serve` process that can be killed and restarted on the same port.
 
-    folder: Path
+    The spec takes the parameter `port`. The server logs to the file `log`, or else to the demo's standard error.
+    """
+
+    spec: Path
+    params: Mapping[str, object] = attrs.field(factory=dict)
+    log: Path | None = None
     port: int = 0
     process: anyio.abc.Process | None = None
 
     async def start(self) -> None:
-        settings = (f"--set=dir={self.folder}", f"--set=port={self.port}")
-        command = [sys.executable, "-m", "volgraph", "serve", str(self.folder / "served.vol"), *settings]
-        self.process = await anyio.open_process(command, stderr=None, stdin=subprocess.DEVNULL)
+        await self.spawn()
+        await self.wait_until_serving()
+
+    async def spawn(self) -> None:
+        settings = [f"--set={name}={value}" for name, value in {**self.params, "port": self.port}.items()]
+        command = [sys.executable, "-m", "volgraph", "serve", str(self.spec), *settings]
+        with self.log.open("ab") if self.log else nullcontext() as log:
+            self.process = await anyio.open_process(command, stderr=log, stdin=subprocess.DEVNULL)
+
+    async def wait_until_serving(self) -> None:
+        """Wait for the line with the server's port. ECHILD: the server exited or stayed silent."""
+        assert self.process is not None
         assert self.process.stdout is not None
         line = b""
-        with anyio.fail_after(START_SECONDS):
+        with anyio.move_on_after(START_SECONDS), suppress(anyio.EndOfStream):
             while not line.endswith(b"\n"):
                 line += await self.process.stdout.receive()
+        if not line.endswith(b"\n"):
+            logged = self.log.read_text(errors="replace").splitlines()[-1:] if self.log else []
+            raise OSError(errno.ECHILD, ": ".join(["the server did not start", *logged]), str(self.spec))
         self.port = int(line.rsplit(b":", 1)[1])
         say(f"   process {self.process.pid}: {line.decode().strip()}")
 
     def kill(self) -> None:
-        assert self.process is not None
-        self.process.kill()
+        if self.process is not None:
+            with suppress(ProcessLookupError):  # it has exited already
+                self.process.kill()
 
     async def stop(self) -> None:
         if self.process is not None:
-            if self.process.returncode is None:
-                self.process.kill()
+            self.kill()
             with anyio.CancelScope(shield=True):
                 await self.process.aclose()
             self.process = None
@@ -165,6 +182,14 @@ class Verdicts:
         if found:
             self.broken.append(claim)
 
+    def conclude(self, next_step: str) -> int:
+        """Print the summary and return the exit status."""
+        if self.broken:
+            say(f"\n{len(self.broken)} checks failed: {'; '.join(self.broken)}")
+            return 1
+        say(f"\nAll checks passed. Next: {next_step}.")
+        return 0
+
 
 async def demo(files_max: int = FILES_MAX) -> int:
     """Run the demo in a temporary directory, which is removed afterwards. Returns the exit status."""
@@ -192,16 +217,12 @@ async def _demo(folder: Path, files_max: int) -> int:
             await _lose_and_heal(volume, folder, server, verdicts, files_max)
         await _keep(folder, server, verdicts)
         await _mount(folder, server, verdicts)
-    if verdicts.broken:
-        say(f"\n{len(verdicts.broken)} checks failed: {'; '.join(verdicts.broken)}")
-        return 1
-    say("\nAll checks passed. Next: `volgraph --help`, and the examples in README.md.")
-    return 0
+    return verdicts.conclude("`volgraph --help`, and the examples in README.md")
 
 
 @asynccontextmanager
 async def _serving(folder: Path) -> AsyncIterator[Server]:
-    server = Server(folder)
+    server = Server(folder / "served.vol", {"dir": folder})
     try:
         await server.start()
         yield server
@@ -214,13 +235,13 @@ async def _lose_and_heal(volume: Volume, folder: Path, server: Server, verdicts:
     chosen = library_files(library, files_max)
 
     step(f"Copy a real tree into the mirror: {library}")
-    await _copy(volume, library, "/library", chosen)
+    await copy_library(volume, library, "/library", chosen)
     verdicts.check("both bricks hold the same", differences(folder / "near", folder / "far"))
 
     step("Copy the tree once more, and kill the server (SIGKILL) in the middle")
-    await _copy(volume, library, "/again", chosen, server)
-    await _change(volume, sorted({path.relative_to(library).parts for path in chosen}))
-    verdicts.check("every file of the copy can be read", await _unreadable(volume, library, "/again", chosen))
+    await copy_library(volume, library, "/again", chosen, server)
+    await change_library(volume, library, chosen)
+    verdicts.check("every file of the copy can be read", await unreadable(volume, library, "/again", chosen))
 
     step("The mirror went on with one copy, and recorded what the other one missed")
     say(_indented(tree(volume.graph.top, _with_state, strokes())))
@@ -234,7 +255,7 @@ async def _lose_and_heal(volume: Volume, folder: Path, server: Server, verdicts:
     step("The server comes back, and its copy is healed")
     await server.stop()
     await server.start()
-    await _up(volume, "far")
+    await wait_until_up(volume, "far")
     began = time.monotonic()
     report = await volume.heal()
     say(f"   {time.monotonic() - began:.1f} s until nothing was left to heal")
@@ -242,7 +263,7 @@ async def _lose_and_heal(volume: Volume, folder: Path, server: Server, verdicts:
     verdicts.check("nothing is pending any more", [f"{item.path!r} {item.reason}" for item in left])
     verdicts.check("volgraph status says so", await _unlike(volume, "healthy"))
     verdicts.check("both bricks hold the same", differences(folder / "near", folder / "far"))
-    verdicts.check("every file of the copy can be read", await _unreadable(volume, library, "/again", chosen))
+    verdicts.check("every file of the copy can be read", await unreadable(volume, library, "/again", chosen))
     await _by_hand(volume, folder, f"/again/{chosen[0].relative_to(library)}", verdicts)
 
 
@@ -421,8 +442,10 @@ def _flip(path: Path) -> None:
     os.utime(path, ns=(st.st_atime_ns, st.st_mtime_ns))
 
 
-async def _copy(volume: Volume, library: Path, goal: str, chosen: list[Path], server: Server | None = None) -> None:
-    """Copy the chosen files. With `server`, kill it half-way."""
+async def copy_library(
+    volume: Volume, library: Path, goal: str, chosen: list[Path], server: Server | None = None
+) -> int:
+    """Copy the chosen files and return their total size. Kill `server` half-way, if it is given."""
     wanted = {os.fspath(path) for path in chosen}
     wanted |= {os.fspath(folder) for path in chosen for folder in path.parents}
     copied = 0
@@ -440,10 +463,12 @@ async def _copy(volume: Volume, library: Path, goal: str, chosen: list[Path], se
     links = f" and {count.symlinks} symlinks" if count.symlinks else ""
     rate = f"{count.files / seconds:.0f} files/s"
     say(f"   {count.files} files{links}, {count.bytes / 1e6:.1f} MB in {seconds:.1f} s ({rate})")
+    return count.bytes
 
 
-async def _change(volume: Volume, files: list[tuple[str, ...]]) -> None:
-    """More changes while one brick is away: replace a file, rename a directory, remove another one."""
+async def change_library(volume: Volume, library: Path, chosen: list[Path]) -> None:
+    """Change the first copy of the library: replace a file, rename a directory and remove another one."""
+    files = sorted({path.relative_to(library).parts for path in chosen})
     folders = list(dict.fromkeys(parts[0] for parts in files if len(parts) > 1))
     replaced, moved, removed = "/".join(files[-1]), folders[0], folders[1]
     await volume.write_bytes(f"/library/{replaced}", b"written while one brick was away\n")
@@ -452,7 +477,7 @@ async def _change(volume: Volume, files: list[tuple[str, ...]]) -> None:
     say(f"   meanwhile, in /library: {replaced} replaced, {moved} renamed, {removed} removed")
 
 
-async def _unreadable(volume: Volume, library: Path, goal: str, chosen: list[Path]) -> list[str]:
+async def unreadable(volume: Volume, library: Path, goal: str, chosen: list[Path]) -> list[str]:
     """Files that cannot be read, or that differ from what was copied."""
     wrong = []
     for path in chosen:
@@ -472,7 +497,7 @@ def _with_state(node: Translator) -> str:
     return f"{label(node)} {node.state.value}{reason}"
 
 
-async def _up(volume: Volume, name: str) -> None:
+async def wait_until_up(volume: Volume, name: str) -> None:
     with anyio.fail_after(START_SECONDS):
         while volume.graph.node(name).state is not State.UP:
             await volume.graph.next_change()

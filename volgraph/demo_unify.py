@@ -71,11 +71,7 @@ class Demo:
         await self._lose_a_disk()
         await self._drain()
         await self._pictures()
-        if self._verdicts.broken:
-            say(f"\n{len(self._verdicts.broken)} checks failed: {'; '.join(self._verdicts.broken)}")
-            return 1
-        say("\nAll checks passed. Next: docs/unify.md.")
-        return 0
+        return self._verdicts.conclude("docs/unify.md")
 
     # --- the scenes --------------------------------------------------------------------------------------------------
 

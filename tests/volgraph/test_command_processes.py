@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -291,6 +292,69 @@ def test_the_demo_keeps_its_promises_and_leaves_nothing_behind(tmp_path: Path) -
     assert " --resolve source=far mirror.vol:/again/" in demo.stdout
     assert "ok     the damage is found, though size and time are the same" in demo.stdout
     assert list(tmp_path.iterdir()) == []
+
+
+@contextmanager
+def tree_demo(directory: Path, command: list[str] = COMMAND) -> Iterator[subprocess.Popen[str]]:
+    """Run the demo in a process group of its own. Afterwards, assert that it has left no process and no file."""
+    with subprocess.Popen(
+        [*command, "demo", "--tree", "--files", "50"],
+        env={**os.environ, "TMPDIR": str(directory)},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    ) as demo:
+        try:
+            yield demo
+            with pytest.raises(ProcessLookupError):
+                os.killpg(demo.pid, 0)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(demo.pid, signal.SIGKILL)
+    assert list(directory.iterdir()) == []
+
+
+def test_the_tree_demo_heals_all_eight_bricks(tmp_path: Path) -> None:
+    with tree_demo(tmp_path) as demo:
+        output, errors = demo.communicate()
+
+    assert demo.returncode == 0, output + errors
+    assert len(set(re.findall(r"process (\d+): serving", output))) == 15  # one of 14 servers is restarted
+    (counts,) = re.findall(r"the client sent ([\d,]+) bytes for ([\d,]+) bytes", output)
+    sent, size = (int(count.replace(",", "")) for count in counts)
+    assert 2 * size < sent < 3 * size
+    assert "bricks that are behind: n111, n112, n121, n122\n" in output
+    assert output.count("ok     all 8 bricks are identical") == 2
+
+
+@pytest.mark.parametrize(("number", "after"), [(signal.SIGTERM, "   process "), (signal.SIGINT, "== Copy")])
+def test_an_interrupted_tree_demo_cleans_up(tmp_path: Path, number: int, after: str) -> None:
+    with tree_demo(tmp_path) as demo:
+        assert demo.stdout is not None
+        assert any(line.startswith(after) for line in demo.stdout)
+        demo.send_signal(number)
+        _, errors = demo.communicate()
+
+    assert (demo.returncode, errors) == (128 + number, "")
+
+
+BROKEN_INNER_NODES = """
+import sys
+from volgraph import command, demo_tree
+demo_tree.MIRROR = demo_tree.MIRROR.replace("cluster/afr", "cluster/unknown")
+sys.exit(command.main(sys.argv[1:]))
+"""
+
+
+def test_a_tree_demo_whose_server_fails_to_start_cleans_up(tmp_path: Path) -> None:
+    with tree_demo(tmp_path, [sys.executable, "-c", BROKEN_INNER_NODES]) as demo:
+        _, errors = demo.communicate()
+
+    assert demo.returncode == 1
+    assert "n11.vol" in errors
+    assert "the server did not start" in errors
+    assert "Traceback" not in errors
 
 
 @pytest.mark.parametrize("command", [["cp", "file", "m.vol:/f"], ["ls", "m.vol:/"], ["df", "m.vol"]])

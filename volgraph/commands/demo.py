@@ -7,6 +7,8 @@ from typing import Any
 
 from ..demo import FILES_MAX, FILES_MIN, demo
 from ..demo_gluster import demo_gluster
+from ..demo_tree import FILES_MAX as TREE_FILES_MAX
+from ..demo_tree import demo_tree
 from ..demo_unify import demo_unify
 from .arguments import add_command
 from .running import run
@@ -21,9 +23,17 @@ def register(commands: Any) -> None:
         " Everything happens in a temporary directory, and takes less than a minute.",
     )
     parser.add_argument(
-        "--files", type=_files, default=FILES_MAX, help=f"how many files to copy at most (default {FILES_MAX})"
+        "--files",
+        type=_files,
+        help=f"how many files to copy at most (default {FILES_MAX}; {TREE_FILES_MAX} with --tree)",
     )
     which = parser.add_mutually_exclusive_group()
+    which.add_argument(
+        "--tree",
+        action="store_true",
+        help="show eight replicas in a tree whose inner nodes are servers: count the bytes that the client sends, kill"
+        " an inner node during a copy, heal, and compare all bricks",
+    )
     which.add_argument(
         "--unify",
         action="store_true",
@@ -42,7 +52,13 @@ def register(commands: Any) -> None:
 def _run(args: Namespace) -> int:
     if args.gluster:
         return demo_gluster()
-    status: int = run(demo_unify) if args.unify else run(demo, args.files)
+    status: int
+    if args.tree:
+        status = run(demo_tree, args.files or TREE_FILES_MAX)
+    elif args.unify:
+        status = run(demo_unify)
+    else:
+        status = run(demo, args.files or FILES_MAX)
     return status
 
 
