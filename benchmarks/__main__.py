@@ -27,6 +27,7 @@ from benchmarks import (
     sharing,
     specs,
     start,
+    tiers,
     trees,
     unify,
     wire,
@@ -56,6 +57,8 @@ LOCAL: dict[str, Callable[[Scale], Awaitable[Table]]] = {
     "specs": specs.specs,
 }
 WIRE = "wire"
+TIERS = "tiers"
+TABLES = [*LOCAL, TIERS, WIRE]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -66,7 +69,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     print("best and median turn, and the best by the other clock; ratio: best to best, and the median of the pairs\n")
     began = time.monotonic()
     tables = []
-    for table in _tables(scale, options.only or [*LOCAL, WIRE], options.loop):
+    for table in _tables(scale, options.only or TABLES, options.loop):
         tables.append(table)
         print(as_text(table), flush=True)
     missed = [f"{table.name}: {row.name}" for table in tables for row in table.rows if row.met is False]
@@ -82,6 +85,8 @@ def _tables(scale: Scale, wanted: Sequence[str], loop: str) -> Iterator[Table]:
     for name in wanted:
         if name == WIRE:
             yield from wire.wire(scale)
+        elif name == TIERS:  # it runs on a simulated event loop
+            yield tiers.tiers(scale)
         else:
             yield anyio.run(LOCAL[name], scale, backend_options={"use_uvloop": loop == "uvloop"})
 
@@ -89,7 +94,7 @@ def _tables(scale: Scale, wanted: Sequence[str], loop: str) -> Iterator[Table]:
 def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="a few calls each: the figures mean nothing")
-    parser.add_argument("--only", action="append", choices=[*LOCAL, WIRE], help="this table alone; may be given again")
+    parser.add_argument("--only", action="append", choices=TABLES, help="this table alone; may be given again")
     loops = ["uvloop", "asyncio"] if find_spec("uvloop") else ["asyncio"]
     about = "the event loop; by default the one that the commands, fsspec and open_sync use"
     parser.add_argument("--loop", choices=loops, default=loops[0], help=about)

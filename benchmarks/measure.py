@@ -61,6 +61,8 @@ class Scale:
     """How many objects are met, point by point of a curve."""
     copied: int
     """Bytes of the file that is copied."""
+    replicas: tuple[int, ...]
+    """The sizes of the flat mirrors and trees that are compared; powers of two."""
 
     def fewer(self, divisor: int) -> Scale:
         """For calls that take longer than most."""
@@ -73,8 +75,9 @@ FULL = Scale(
     volumes=(2_500, 10_000, 40_000),
     inodes=(50_000, 100_000, 200_000, 400_000),
     copied=256 << 20,
+    replicas=(2, 4, 8, 16),
 )
-QUICK = Scale(turns=2, calls=20, volumes=(50, 100, 200), inodes=(100, 200), copied=1 << 20)
+QUICK = Scale(turns=2, calls=20, volumes=(50, 100, 200), inodes=(100, 200), copied=1 << 20, replicas=(2, 4))
 """Shows that every table can be made; its figures mean nothing."""
 
 

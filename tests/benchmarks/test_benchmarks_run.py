@@ -211,6 +211,22 @@ def test_more_copies_and_deeper_trees_are_each_a_row_with_a_bar(tmp_path: Path) 
         assert set(row["figure"]) == {"#"}, name
 
 
+def test_a_tree_trades_round_trips_for_the_bandwidth_of_the_client(tmp_path: Path) -> None:
+    _, tables = benchmarks(tmp_path, "--only", "tiers")
+    rows = {name: [float(cell) for cell in row["figure"].split()] for name, row in tables["tiers"].items()}
+    uplink = 125e6 / 2**20
+
+    assert rows["replicas"] == [2, 4]
+    assert rows["MiB sent by the client for 1 MiB, flat"] == [2, 4]
+    assert rows["MiB sent by the client for 1 MiB, tree"] == [2, 2]
+    assert rows["round trips, stat, flat"] == [1, 1]
+    assert rows["round trips, stat, tree"] == [1, 2]
+    assert 0 < rows["fops per leaf, create 4 KiB, flat"][1] < rows["fops per leaf, create 4 KiB, tree"][1]
+    flat, tree = (rows[f"MiB/s at 1 Gbit/s per host, 8 writers, {shape}"] for shape in ("flat", "tree"))
+    assert flat == pytest.approx([uplink / 2, uplink / 4], rel=0.02)
+    assert flat[1] < tree[1] < uplink / 2
+
+
 def test_a_pass_through_layer_is_told_apart_from_one_that_takes_part(tmp_path: Path) -> None:
     printed, tables = benchmarks(tmp_path, "--only", "pass-through")
 
