@@ -26,8 +26,9 @@ SPECS = sorted(
     path
     for suffix in ("*.vol", "*.yaml")
     for path in EXAMPLES.rglob(suffix)
-    if not {"later", "broken"} & set(path.relative_to(EXAMPLES).parts)
+    if not {"later", "broken"} & set(path.relative_to(EXAMPLES).parts) and "${" not in path.read_text()
 )
+"""The specs that need no parameters. test_trees_page.py runs the others."""
 LATER = sorted((EXAMPLES / "later").glob("*.vol"))
 
 
