@@ -12,7 +12,8 @@ class Upper(Translator):
           subvolumes brick
         end-volume
 
-    The child keeps the data as they were written.
+    The child keeps the data as they were written. Reads are lossy on purpose: the testing kit accepts that only because
+    its payloads leave out `a` to `z`.
     """
 
     async def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Data:

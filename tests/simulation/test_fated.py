@@ -40,7 +40,7 @@ from volgraph.testing.sweeping.fated import (
     failing_late,
     short,
 )
-from volgraph.testing.sweeping.operations import CALL, FILE_GFID, PATH, a_file, contents
+from volgraph.testing.sweeping.operations import CALL, FILE_GFID, OLD, PATH, a_file, contents
 from volgraph.testing.time.seams import simulated
 from volgraph.translators.storage.memory import Memory
 
@@ -79,21 +79,21 @@ def test_a_lost_request_never_reaches_the_child(fated: Fated) -> None:
     fated.fates = {Where("writev"): REQUEST_LOST}
 
     assert errno_of(lambda: write(fated)) == errno.ENOTCONN
-    assert by_hand(contents(fated.child)) == b"0123456789abcdef"
+    assert by_hand(contents(fated.child)) == OLD
 
 
 def test_a_lost_reply_hides_what_the_child_did(fated: Fated) -> None:
     fated.fates = {Where("writev"): REPLY_LOST}
 
     assert errno_of(lambda: write(fated)) == errno.ENOTCONN
-    assert by_hand(contents(fated.child)) == b"new!456789abcdef"
+    assert by_hand(contents(fated.child)) == b"new!" + OLD[4:]
 
 
 def test_an_error_is_given_and_nothing_done(fated: Fated) -> None:
     fated.fates = {Where("writev"): failing(errno.ENOSPC)}
 
     assert errno_of(lambda: write(fated)) == errno.ENOSPC
-    assert by_hand(contents(fated.child)) == b"0123456789abcdef"
+    assert by_hand(contents(fated.child)) == OLD
 
 
 def late(fated: Fated, fate: Fate) -> ReplyFuture[object]:
@@ -111,7 +111,7 @@ def test_a_late_answer_comes_when_it_is_told_to(fated: Fated, fate: Fate) -> Non
     before = by_hand(contents(fated.child)) or b""
     fated.catch_up()
 
-    assert before[:4] == (b"new!" if fate is REPLY_LATE else b"0123")
+    assert before[:4] == (b"new!" if fate is REPLY_LATE else OLD[:4])
     assert (by_hand(contents(fated.child)) or b"")[:4] == b"new!"
     assert answer.settled
     assert not fated.owing
@@ -122,7 +122,7 @@ def test_a_late_refusal_does_nothing(fated: Fated) -> None:
     fated.catch_up()
 
     assert errno_of(answer.result) == errno.ENOSPC
-    assert (by_hand(contents(fated.child)) or b"")[:4] == b"0123"
+    assert (by_hand(contents(fated.child)) or b"")[:4] == OLD[:4]
 
 
 def test_what_is_late_when_the_connection_breaks_is_never_done(fated: Fated) -> None:
@@ -131,7 +131,7 @@ def test_what_is_late_when_the_connection_breaks_is_never_done(fated: Fated) -> 
     fated.catch_up()
 
     assert errno_of(answer.result) == errno.ENOTCONN
-    assert (by_hand(contents(fated.child)) or b"")[:4] == b"0123"
+    assert (by_hand(contents(fated.child)) or b"")[:4] == OLD[:4]
 
 
 def test_moments_say_that_an_answer_was_owed(fated: Fated) -> None:
@@ -150,7 +150,7 @@ def test_a_short_write_says_how_much_it_wrote(fated: Fated) -> None:
 
     assert isinstance(answer, ReadyReply)
     assert answer.value.count == 1
-    assert by_hand(contents(fated.child)) == b"n123456789abcdef"
+    assert by_hand(contents(fated.child)) == b"n" + OLD[1:]
 
 
 def test_a_lost_connection_gives_the_locks_back_and_an_error_does_not(fated: Fated) -> None:

@@ -275,7 +275,7 @@ def test_an_error_that_is_no_refusal_is_found_and_told_with_its_line():
     class Numbers(Kept):
         async def get(self, key):
             value = await super().get(key)
-            return value and int(value)
+            return value and int(value[:3])
 
     with pytest.raises(Broken) as caught:
         hunt(store=Numbers, copies=1, clients=1)
@@ -283,7 +283,7 @@ def test_an_error_that_is_no_refusal_is_found_and_told_with_its_line():
     line = Numbers.get.__code__.co_firstlineno + 2
     assert caught.value.replay == "0 one put x"
     assert caught.value.story.startswith(
-        f"wrong: get x of last ended with ValueError: invalid literal for int() with base 10: b'x1'"
+        f"wrong: get x of last ended with ValueError: invalid literal for int() with base 10: b'^X1'"
         f" (test_scenes.py:{line})\n"
     )
     assert isinstance(caught.value.__cause__, ValueError)

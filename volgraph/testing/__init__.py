@@ -4,8 +4,8 @@ and shows what replication promises under faults.
 testing.survives(work, check)                                 # an ordinary program: open, os, pathlib, tempfile
 testing.hunt(lambda copies: Afr("mirror", copies))            # looks for faults that break replicated storage
 print(testing.play("0 one put x; 1 a power", ...))            # shows what happens in a scene, as a table
-testing.check(lambda child: Upper("upper", [child]))          # every contract of a translator, one by one
-testing.like_a_directory(lambda child: Upper("u", [child]))   # thousands of random steps, compared with a directory
+testing.check(lambda child: Meter("meter", [child]))          # every contract of a translator, one by one
+testing.like_a_directory(lambda child: Meter("m", [child]))   # thousands of random steps, compared with a directory
 history = testing.simulate(tree, workload, faults, seed=7)    # a cluster under virtual time
 testing.assert_invariants(history)
 testing.assert_or_shrink(history)                             # the same; a failure tells the smallest plan that fails
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from .contracts.check import check
     from .directory.runs import like_a_directory
     from .disks.survives import Survived, survives
+    from .payloads import payload
     from .playing.history import History, assert_invariants, violations
     from .playing.hunt import Hunted, hunt
     from .playing.play import Story, play
@@ -79,6 +80,7 @@ _HOMES = {
     **dict.fromkeys(("Fault", "draw_faults", "draw_workload"), ".playing.workload"),
     **dict.fromkeys(("OK", "REQUEST_LOST", "REPLY_LOST", "LATE", "REPLY_LATE"), ".sweeping.fated"),
     **dict.fromkeys(("Fate", "Fated", "Phase", "Where", "failing", "failing_late", "short"), ".sweeping.fated"),
+    "payload": ".payloads",
     **dict.fromkeys(("APPEND", "WRITEV"), ".sweeping.operations"),
     "CREATE": ".sweeping.operations_names",
     **dict.fromkeys(("SweepReport", "sweep", "sweep_heal"), ".sweeping.sweep"),
@@ -127,6 +129,7 @@ __all__ = [
     "hunt",
     "like_a_directory",
     "node",
+    "payload",
     "play",
     "run",
     "scenes",

@@ -19,4 +19,4 @@ def made_by(factory: Callable[[Below], Translator], below: Below) -> Translator:
     kind = type(top).__name__
     if hasattr(top, "put"):
         raise TypeError(f"{kind} is no translator: a class with put() and get() is given by its name, store={kind}")
-    raise TypeError(f"the factory must return a translator, not {top!r}: lambda disk: Upper('upper', [disk])")
+    raise TypeError(f"the factory must return a translator, not {top!r}: lambda disk: Meter('meter', [disk])")

@@ -48,7 +48,7 @@ def check(
 ) -> Checked:
     """Test every contract, each on a new `factory(brick())`.
 
-        testing.check(lambda child: Upper("upper", [child]))
+        testing.check(lambda child: Meter("meter", [child]))
 
     AssertionError names every broken contract and says what differed. `without` leaves contracts out, and says why:
     `without={"a_hard_link_is_one_more_name_of_the_same_object": "names are kept in a table"}`. `backend` is `asyncio`

@@ -4,14 +4,14 @@
 
     @pytest.mark.anyio
     @pytest.mark.parametrize("contract", contracts(), ids=str)
-    async def test_upper_keeps(contract):
-        await contract.prove(Upper("upper", [Memory("brick")]))
+    async def test_meter_keeps(contract):
+        await contract.prove(Meter("meter", [Memory("brick")]))
 
 `volgraph.testing.check` runs them all in one line. A translator may refuse a fop with EOPNOTSUPP if it declares so: it
 lists the capability in `loses`, or lacks it in `leaf_capabilities`. The fops that reserve, punch, search, checksum and
 copy need no declaration. Every other refusal breaks the contract.
 
-The contracts write only digits and capitals into files. Names and xattrs may be any bytes.
+The contracts write every byte value except `a` to `z` into files. Names and xattrs may be any bytes.
 """
 
 from __future__ import annotations

@@ -11,13 +11,14 @@ from volgraph.graph.in_full import read_in_full, write_in_full
 from volgraph.translators.storage.memory import Memory
 from volgraph.translators.storage.memory.sparse import PAGE
 
+from ..payloads import payload
 from .contract import Chapter
 from .fop_bench import FopBench, at, holds, same
 
 contents = Chapter()
 
 DIGITS = b"0123456789"
-MUCH = bytes(number % 26 + 65 for number in range(300_001))
+MUCH = payload(300_001)
 FAR = (1 << 32) + 5
 LAST = (1 << 63) - 1
 """The largest offset."""

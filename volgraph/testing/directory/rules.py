@@ -11,6 +11,7 @@ from typing import Any, TypeAlias
 
 import attrs
 
+from ..payloads import as_source, excerpts
 from .plain import SEEKS, PlainDirectory
 from .stack import Listing, StackedDirectory
 from .steps import Step
@@ -19,6 +20,8 @@ OPTIONAL = ("reserve", "punch", "zero", "copy", "seek")
 """A stack may refuse these with EOPNOTSUPP (of seek: data and holes), and a copy between two of its parts with EXDEV.
 Then the step is made on neither side."""
 REFUSALS = (errno.EOPNOTSUPP, errno.EXDEV)
+SHOWN_MAX = 200
+"""Contents that need more characters are shown by their first difference."""
 RUNS_SHOWN = 4
 """Long contents are written as runs of equal bytes, if they have no more than these."""
 
@@ -122,7 +125,10 @@ def judge(step: Step, plain: Outcome, stack: Outcome) -> None:
         return
     if plain.code != stack.code and any(_fits(allowed, step, plain.code, stack.code) for allowed in ALLOWED):
         return
-    raise Differs(f"{shown(step)}: the stack answered {stack}, a directory {plain}")
+    found, expected = str(stack), str(plain)
+    if isinstance(stack.value, bytes) and isinstance(plain.value, bytes) and len(found + expected) > SHOWN_MAX:
+        found, expected = excerpts(stack.value, plain.value)
+    raise Differs(f"{shown(step)}: the stack answered {found}, a directory {expected}")
 
 
 def _fits(allowed: Allowed, step: Step, plain: int, stack: int) -> bool:
@@ -188,6 +194,8 @@ def _short(value: Any) -> str:
         runs = [(bytes([byte]), len(list(run))) for byte, run in groupby(value)]
         if len(runs) <= RUNS_SHOWN:
             return " + ".join(f"{byte!r} * {times}" for byte, times in runs)
+        if (source := as_source(value)).startswith("payload"):
+            return f"testing.{source}"
     if isinstance(value, str) and len(value) > 40 and value == value[:5] + value[5] * (len(value) - 5):
         return f"{value[:5]!r} + {value[5]!r} * {len(value) - 5}"
     return repr(value)

@@ -1,6 +1,6 @@
 """Checks that a stack answers like a plain directory, with random steps.
 
-    testing.like_a_directory(lambda child: Upper("upper", [child]))
+    testing.like_a_directory(lambda child: Meter("meter", [child]))
 
 Each step is made on a volume over the stack and, by the same user, on a real directory. Results, errnos, contents,
 attributes, listings and extended attributes must be equal after each step; `rules` declares every exception. An error

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 import attrs
 from hypothesis import strategies as st
 
+from ..payloads import payload
+
 if TYPE_CHECKING:
     from hypothesis.strategies import SearchStrategy
 
@@ -43,10 +45,8 @@ KINDS = (mode_bits.S_IFIFO, mode_bits.S_IFSOCK, mode_bits.S_IFREG, 0)
 DEVICES = ((mode_bits.S_IFCHR, os.makedev(1, 3)), (mode_bits.S_IFBLK, os.makedev(7, 200)))
 OFFSETS = (0, 1, 5, 100, 4095, 4096, 4097, 8192, 65536, 200_000, -1)
 SIZES = (0, 1, 3, 10, 100, 4096, 5000, 70_000)
-DATA = tuple(
-    letter * size for letter, size in zip((b"0", b"A", b"B", b"C", b"D", b"E", b"F", b"G"), SIZES, strict=True)
-)
-"""Digits and capitals only, because some translators change letters."""
+DATA = (b"", b"A", b"B" * 3, b"C" * 10, b"D" * 100, payload(4096, 1), payload(5000, 64), payload(70_000, 128))
+"""One value for each of `SIZES`. The short ones keep reports readable; the long ones cover the byte values."""
 OPEN_MODES = ("rb", "r+b", "wb", "w+b", "ab", "a+b", "xb", "x+b")
 TIMES = (0, 1, 10**9 + 1, 981_173_106_123_456_789)
 """Nanoseconds, all before `RECENT_NS`."""

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import logging
 import random
+import re
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
@@ -24,6 +25,7 @@ from volgraph.translators.cluster.afr import Afr
 from volgraph.volume import Volume
 
 from ..made import made_by
+from ..payloads import ALPHABET
 from .cluster import Cluster, to_brick
 from .register import LAST, Done
 from .scene import CLIENTS, DISKS, OPERATIONS, Line
@@ -282,7 +284,7 @@ async def _cancelled_once(work: Coroutine[Any, Any, None]) -> None:
 
 async def _ask(store: Any, operation: Done) -> None:
     if operation.does == "put":
-        answer = store.put(operation.key, (operation.value or "").encode())
+        answer = store.put(operation.key, _encoded(operation.value or ""))
     else:
         answer = store.get(operation.key)
     if not isawaitable(answer):
@@ -291,11 +293,26 @@ async def _ask(store: Any, operation: Done) -> None:
     if operation.does == "get":
         if not isinstance(value, (bytes, bytearray, NoneType)):
             raise TypeError(f"get() must return the bytes that were put, or None, not {value!r}")
-        operation.value = _text(value)
+        operation.value = _decoded(value)
+
+
+def _encoded(name: str) -> bytes:
+    """The bytes of the value with this name: the name, with `x` written as `^X`, and then the alphabet."""
+    return re.sub(rb"[a-z]", lambda letter: b"^" + letter[0].upper(), name.encode()) + ALPHABET
+
+
+def _decoded(value: bytes | bytearray | None) -> str | None:
+    """The name of a value that was read. Bytes that no put has written get a name that no put has."""
+    name = _text(value)
+    return name if not value or value == _encoded(name or "") else f"{len(value)} corrupt bytes"
 
 
 def _text(value: bytes | bytearray | None) -> str | None:
-    return None if value is None else value.decode(errors="replace")
+    """Stored bytes, with each intact value shown by its name."""
+    if value is None:
+        return None
+    short = bytes(value).replace(ALPHABET, b"")
+    return re.sub(rb"\^([A-Z])", lambda letter: letter[1].lower(), short).decode(errors="replace")
 
 
 @contextmanager

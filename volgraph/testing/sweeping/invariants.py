@@ -15,6 +15,7 @@ import attrs
 from volgraph.graph import Gfid
 from volgraph.translators.storage.memory import Item
 
+from ..payloads import ALPHABET, as_source, excerpts
 from .fated import Fate, Moment, Phase
 
 Image: TypeAlias = Mapping[str, Item]
@@ -162,12 +163,19 @@ def acked_is_kept(trial: Trial) -> Iterator[str]:
         yield f"what was acked cannot be read by {who}: {seen}"
 
 
+def _instead_of(found: object, expected: object) -> str:
+    shown = as_source(found), as_source(expected)
+    if isinstance(found, bytes) and isinstance(expected, bytes) and len(shown[0]) > len(ALPHABET):
+        shown = excerpts(found, expected)
+    return ", not ".join(shown)
+
+
 def reads_are_current(trial: Trial) -> Iterator[str]:
     """I02: a read after an ack gives the acked value, or an error; after a failure it gives the old value or the
     new."""
     for who, seen in trial.readings:
         if not isinstance(seen, OSError) and seen not in trial.possible:
-            yield f"{who} read {seen!r}, not {trial.possible[0]!r}"
+            yield f"{who} read {_instead_of(seen, trial.possible[0])}"
 
 
 def nothing_is_unread(trial: Trial) -> Iterator[str]:
@@ -178,7 +186,7 @@ def nothing_is_unread(trial: Trial) -> Iterator[str]:
         if isinstance(seen, OSError) or seen not in stages:
             continue
         if seen not in stages[latest:]:
-            yield f"{who} read {seen!r}, though {seen_by} had read {stages[latest]!r} before"
+            yield f"{who} read {as_source(seen)}, though {seen_by} had read {as_source(stages[latest])} before"
         else:
             seen_by, latest = who, stages.index(seen, latest)
 
@@ -261,7 +269,7 @@ def conflicts_are_not_read(trial: Trial) -> Iterator[str]:
     split = [gfid for (gfid, _), children in blamed.items() if len(children) == len(trial.children)]
     for who, seen in trial.readings:
         if split and not isinstance(seen, OSError):
-            yield f"{who} read {seen!r}, though every copy of {split[0].text} is blamed by another"
+            yield f"{who} read {as_source(seen)}, though every copy of {split[0].text} is blamed by another"
 
 
 def objects_are_in_one_place(trial: Trial) -> Iterator[str]:
@@ -301,7 +309,7 @@ def healing_converges(trial: Trial) -> Iterator[str]:
         if marks:
             yield f"{trial.children[child]} still bears marks: {dict(marks)}"
     if trial.healed_value not in trial.possible:
-        yield f"healed to {trial.healed_value!r}, not {trial.possible[0]!r}"
+        yield f"healed to {_instead_of(trial.healed_value, trial.possible[0])}"
 
 
 def laggards_are_left_alone(trial: Trial) -> Iterator[str]:

@@ -14,6 +14,7 @@ import attrs
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, ParentDown, Translator, fail
 
+from ..payloads import ALPHABET
 from .fated import Fate, short
 from .invariants import Quorum, Trial, Value
 
@@ -24,9 +25,11 @@ OTHER_GFID = Gfid(bytes(range(16, 32)))
 FILE = Loc(FILE_GFID)
 CALL = Call(client="sweep", lk_owner=b"app")
 
-OLD = b"0123456789abcdef"
+HEAD = len(ALPHABET)
+OLD = ALPHABET + b"0123456789ABCDEF"
+"""Covers the byte values. `NEW` stays short: each further short write multiplies the number of schedules."""
 NEW = b"XYZ" * 4
-NEW_OFFSET = 10
+NEW_OFFSET = HEAD + 10
 """The write overlaps the end of the file and extends it."""
 WRITTEN = OLD[:NEW_OFFSET] + NEW
 Prepare = Callable[[Translator], Coroutine[Any, Any, Fd]]
@@ -210,9 +213,11 @@ APPEND_ALL = of_contents(
 FSYNC = of_contents("writev and fsync", write_and_fsync, WRITTEN)
 FTRUNCATE = of_contents("ftruncate", once(lambda top, fd: top.ftruncate(CALL, fd, 4)), OLD[:4])
 TRUNCATE = of_contents("truncate", by_path(lambda top: top.truncate(CALL, FILE, 4)), OLD[:4])
-FALLOCATE = of_contents("fallocate", once(lambda top, fd: top.fallocate(CALL, fd, 0, 8, 16)), OLD + bytes(8))
-DISCARD = of_contents("discard", once(lambda top, fd: top.discard(CALL, fd, 4, 4)), OLD[:4] + bytes(4) + OLD[8:])
-ZEROFILL = of_contents("zerofill", once(lambda top, fd: top.zerofill(CALL, fd, 12, 8)), OLD[:12] + bytes(8))
+FALLOCATE = of_contents("fallocate", once(lambda top, fd: top.fallocate(CALL, fd, 0, HEAD + 8, 16)), OLD + bytes(8))
+DISCARD = of_contents(
+    "discard", once(lambda top, fd: top.discard(CALL, fd, HEAD + 4, 4)), OLD[:-12] + bytes(4) + OLD[-8:]
+)
+ZEROFILL = of_contents("zerofill", once(lambda top, fd: top.zerofill(CALL, fd, HEAD + 12, 8)), OLD[:-4] + bytes(8))
 OPEN_TRUNCATING = of_contents("open with O_TRUNC", open_and_truncate, b"")
 CREATE_TRUNCATING = of_contents("create of a file that is there, with O_TRUNC", create_and_truncate, b"", twice=True)
 

@@ -18,7 +18,7 @@ from .operations import (
     CALL,
     FILE_GFID,
     NAME,
-    NEW,
+    OLD,
     OTHER_GFID,
     PATH,
     Look,
@@ -123,10 +123,10 @@ MKNOD = making("mknod", lambda top: top.mknod(requesting(OTHER_GFID), PATH, FIFO
 MAKE_WHOLE = Operation(
     "mknod with contents",
     nothing,
-    by_path(lambda top: top.mknod(requesting(OTHER_GFID, WholeFile(NEW).xdata), PATH, REGULAR, 0, 0)),
+    by_path(lambda top: top.mknod(requesting(OTHER_GFID, WholeFile(OLD).xdata), PATH, REGULAR, 0, 0)),
     contents,
     None,
-    NEW,
+    OLD,
 )
 MKDIR = making("mkdir", lambda top: top.mkdir(requesting(OTHER_GFID), PATH, 0o755, 0))
 SYMLINK = making("symlink", lambda top: top.symlink(requesting(OTHER_GFID), b"target", PATH, 0))

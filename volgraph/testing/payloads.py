@@ -1,0 +1,34 @@
+"""The bytes that the kit writes into files, and short ways to show them in a report."""
+
+from __future__ import annotations
+
+ALPHABET = bytes(byte for byte in range(256) if not bytes([byte]).islower())
+"""Every byte value except `a` to `z`, so that a translator that upper-cases ASCII text passes."""
+
+
+def payload(size: int, start: int = 0) -> bytes:
+    """Return `size` bytes that cycle through every byte value except `a` to `z`, from the `start`-th one."""
+    return (ALPHABET * ((start + size) // len(ALPHABET) + 1))[start : start + size]
+
+
+def as_source(value: object) -> str:
+    """Like `repr`, but a payload at the start of a byte string is written as the call that makes it."""
+    if not isinstance(value, bytes) or not value or value[0] not in ALPHABET:
+        return repr(value)
+    start = ALPHABET.index(value[0])
+    size = _common_prefix(value, payload(len(value), start))
+    if size < len(ALPHABET):
+        return repr(value)
+    call = f"payload({size}, {start})" if start else f"payload({size})"
+    return f"{call} + {value[size:]!r}" if value[size:] else call
+
+
+def excerpts(found: bytes, expected: bytes) -> tuple[str, str]:
+    """Show two long byte strings by their sizes and the bytes at their first difference."""
+    at = _common_prefix(found, expected)
+    return f"{len(found)} bytes with {found[at : at + 8]!r} at {at}", f"{len(expected)} with {expected[at : at + 8]!r}"
+
+
+def _common_prefix(one: bytes, other: bytes) -> int:
+    differing = (at for at, (a, b) in enumerate(zip(one, other, strict=False)) if a != b)
+    return next(differing, min(len(one), len(other)))
