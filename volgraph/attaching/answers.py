@@ -4,7 +4,7 @@ asks them."""
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from volgraph.graph import State
@@ -22,6 +22,7 @@ from .description import described
 from .report_json import moved_as_json, report_as_json
 
 if TYPE_CHECKING:
+    from volgraph.translators.cluster.afr import Afr
     from volgraph.translators.cluster.unify.moved import Moved
 
 PROGRESS_SECONDS = 0.5
@@ -112,6 +113,35 @@ async def _advice(volume: Volume, arguments: Mapping[str, Any], progress: Progre
     return await advice(volume.graph)
 
 
+def stale_replicas(mirrors: Iterable[Afr]) -> dict[str, dict[str, list[str]]]:
+    """By mirror and stale replica, the replicas that have the changes it missed.
+
+    Only those replicas journal that fact. If they are offline when the next owner starts, only the clients of this
+    one can pass it on.
+    """
+    return {
+        afr.name: {
+            afr.copies.name_of(child): sorted(map(afr.copies.name_of, afr.behind.newer_than(child))) for child in stale
+        }
+        for afr in mirrors
+        if (stale := afr.behind.children)
+    }
+
+
+async def _inherit_stale(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
+    """Take over `stale_replicas` of the previous owner, except where the journal is in reach or was given up."""
+    from volgraph.translators.cluster.afr import Afr
+
+    for afr in volume.graph.find(Afr):
+        numbers = {child.name: number for number, child in enumerate(afr.children)}
+        forgotten = {child.name for child in afr.children if child.state is not State.UP and child.name in afr.kept_out}
+        for name, newer_names in arguments.get(afr.name, {}).items():
+            newer = frozenset(numbers[each] for each in set(newer_names) - forgotten)
+            if newer and not (numbers[name] in afr.copies.up and newer & afr.copies.up):
+                afr.behind.missed([numbers[name]], newer)
+                afr.take_part(afr.known.admitted, better=False)
+
+
 async def _make_way(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
     """A program that stays wants the disks. One that was started for its clients ends then."""
     from ..keeping.idle import make_way
@@ -135,5 +165,6 @@ QUESTIONS: Mapping[str, Callable[[Volume, Mapping[str, Any], Progress], Awaitabl
     "missing": _missing,
     "down": _down,
     "advice": _advice,
+    "inherit_stale": _inherit_stale,
     "make_way": _make_way,
 }

@@ -30,6 +30,8 @@ PROGRAM, VERSION, ASK = 0x766F6C67, 1, 1
 """The program that only a door speaks, and its only procedure."""
 PROGRESS, PART = 1001, 1002
 """Callbacks: a step of the work, and the next part of an answer that is too long for one message."""
+STALE = 1003
+"""Callback to an attached client: the stale replicas, as JSON (see `answers.stale_replicas`)."""
 PART_BYTES = 1 << 20
 
 CONNECT_SECONDS = 5.0

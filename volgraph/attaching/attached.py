@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import errno
+import json
 import logging
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import attrs
 
-from volgraph.graph import Event, Graph, ParentUp, fail
+from volgraph.graph import Event, Graph, ParentUp, State, fail
 from volgraph.graph.disk import Disk
 from volgraph.graph.graph import exported_volume
 from volgraph.translators.protocol.calls import Calls
 from volgraph.translators.protocol.client import Client
+from volgraph.translators.protocol.wire.xdr import Reader
 
 from ..overlaps import bricks_of
 from ..shell_words import spec_words
-from .asking import Progress, ask, connect_to_door
+from .asking import STALE, Progress, ask, connect_to_door
 from .description import Description, described, difference
 from .door import waits_for_server
 from .owners_process import why_silent
@@ -44,6 +47,8 @@ class Attached(Client):
     """The top of the owner's volume. This program may have opened only a part of it, such as one copy of a mirror."""
     copies: Mapping[str, Any] = attrs.field(init=False, factory=dict)
     """What the owner has told of its copies with its last answer."""
+    _stale: Any = attrs.field(init=False, default=None)
+    """The stale replicas, as the last owner reported them. The next owner gets them before any fop."""
 
     @classmethod
     def of(cls, graph: Graph, pid: str) -> Attached:
@@ -69,6 +74,10 @@ class Attached(Client):
     def has_owner(self) -> bool:
         """A program has the disks, and this one is attached to it. The volume there may be down."""
         return self._attached is not None
+
+    @property
+    def is_down_at_owner(self) -> bool:
+        return self.has_owner and self._remote_state is State.DOWN
 
     async def ask(
         self, question: str, arguments: Mapping[str, Any] | None = None, progress: Progress | None = None
@@ -99,6 +108,13 @@ class Attached(Client):
             self.tasks.start_daemon(self._say_why_silent())
         super().notify(event)
 
+    def called_back(self, procedure: int, reader: Reader) -> None:
+        if procedure != STALE:
+            super().called_back(procedure, reader)
+            return
+        with suppress(ValueError, RecursionError):
+            self._stale = json.loads(bytes(reader.rest()))
+
     async def _say_why_silent(self) -> None:
         """A person who has stopped the owner, by Ctrl-Z for example, may not know that other programs wait for it. Each
         reason is told once for each owner."""
@@ -118,6 +134,8 @@ class Attached(Client):
         if what := difference(self.description, there):
             raise fail(errno.EBUSY, f"the disks are in use with another spec: {what}")
         self.whole = there[-1]["name"]
+        if self._stale:
+            await self.ask("inherit_stale", self._stale)
         calls = self._new_calls()
         try:
             await connect_to_door(self.seams, list(self.bricks.values()), calls)

@@ -7,6 +7,7 @@ made or removed the first time is recognised: the object there has the gfid that
 from __future__ import annotations
 
 import errno
+import logging
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -35,7 +36,9 @@ from volgraph.graph.errors import CopiesDiffer
 
 from .attached import Attached
 from .next_owner import Successor
-from .owners_volume import ATTACHED
+from .owners_volume import ATTACHED, OwnersVolume
+
+log = logging.getLogger("volgraph")
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -89,6 +92,8 @@ class Outliving(Translator):
     def notify(self, event: Event) -> None:
         self._closing = self._closing or isinstance(event, ParentDown)
         if isinstance(event, ChildUp):
+            if self.state is not State.UNKNOWN:  # at the first start, `volgraph.open` warns
+                self.tasks.start_daemon(self._warn_of_missing_replicas())
             self._back.resolve(None)
             if self.state is not State.UP:
                 self.rise(event)
@@ -105,6 +110,11 @@ class Outliving(Translator):
         if isinstance(event, ParentDown) and not self._back.settled:  # no owner is looked for any more
             self.rise(ChildDown(self, "the volume was closed while it waited for the next program to take the disks"))
             self._back.resolve(None)
+
+    async def _warn_of_missing_replicas(self) -> None:
+        """The next owner may have other replicas than the last one, and the log of `volgraph keep` is discarded."""
+        if missing := await OwnersVolume(self.client).missing():
+            log.warning("%s", "; ".join(missing))
 
     @property
     def _waits_for_owner(self) -> bool:
@@ -124,6 +134,8 @@ class Outliving(Translator):
                 else:
                     starts += 1
             await clock.within(LOOK_SECONDS, back)
+            if self.client.is_down_at_owner and not back.settled:  # the client was down already, and reports no event
+                self.notify(ChildDown(self.client, self.client.down_reason))
         if back.settled:
             return
         why = self.client.down_reason

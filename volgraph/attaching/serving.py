@@ -6,7 +6,7 @@ from __future__ import annotations
 import errno
 import json
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, ClassVar
 
@@ -17,6 +17,8 @@ from volgraph.graph import Event, Graph, Translator, children_first, fail
 from volgraph.graph.errors import errno_of
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.network import Connection
+from volgraph.graph.types import Buffer
+from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.features.read_only import ReadOnly
 from volgraph.translators.protocol.server import Server
 from volgraph.translators.protocol.session import Session
@@ -26,8 +28,8 @@ from volgraph.translators.protocol.wire.xdr import Reader
 from volgraph.translators.storage.posix import Posix
 
 from ..volume import Volume
-from .answers import QUESTIONS
-from .asking import ASK, PART, PART_BYTES, PROGRAM, PROGRESS
+from .answers import QUESTIONS, stale_replicas
+from .asking import ASK, PART, PART_BYTES, PROGRAM, PROGRESS, STALE
 
 log = logging.getLogger("volgraph")
 
@@ -39,6 +41,28 @@ class DoorSession(Session):
     _answering = False
     _scope: anyio.CancelScope | None = None
     """Of the task that answers. Only a task can make it: in a callback, anyio does not find asyncio."""
+
+    _stale_reported: object = None
+
+    def _attach(self, xid: int, options: dict[str, bytes]) -> None:
+        super()._attach(xid, options)
+        if self.serving is not None:
+            self.serving.send = self._send_reply
+            self._report_stale()
+
+    def _send_reply(self, parts: Sequence[Buffer]) -> None:
+        """A client learns that a replica is stale no later than it learns the result of the change that it missed."""
+        self._report_stale()
+        self.connection.send(parts)
+
+    def _report_stale(self) -> None:
+        if self.serving is not None and (stale := stale_replicas(self._server.mirrors)) != self._stale_reported:
+            self._stale_reported = stale
+            self._call_back(STALE, json.dumps(stale).encode())
+
+    def stop(self) -> None:
+        self._report_stale()
+        super().stop()
 
     def answer_other(self, header: CallHeader, reader: Reader) -> None:
         if (header.program, header.procedure) != (PROGRAM, ASK) or self._answering:
@@ -81,6 +105,7 @@ class DoorSession(Session):
             self.stop()
 
     def check_time_limits(self) -> None:
+        self._report_stale()  # to an idle client
         if not self._answering:
             super().check_time_limits()
 
@@ -101,9 +126,12 @@ class DoorServer(Server):
     session_type: ClassVar[type[Session]] = DoorSession
     listens: ClassVar[bool] = False
 
+    mirrors: Sequence[Afr] = attrs.field(init=False, default=())
+
     @classmethod
     def above(cls, graph: Graph) -> DoorServer:
         server = cls("door", [exported_volume(graph.top)])
+        server.mirrors = list(graph.find(Afr))
         graph.put_above(server)
         server.process_uuid = graph.seams.new_gfid().text
         server.start_daemons()

@@ -232,3 +232,46 @@ def test_a_call_whose_answer_was_lost_takes_effect_once(spec: str, fop: str) -> 
             assert is_right(vol)
             assert vol.heal().clean
         first.leave()
+
+
+def swap_in_the_stale_disk(folder: Path) -> None:
+    (folder / "a").rename(folder / "a.away")
+    (folder / "b.away").rename(folder / "b")
+
+
+@pytest.mark.parametrize("way_out", ["the newer disk returns", "it is forgotten"])
+@pytest.mark.parametrize("killed", [True, False])
+def test_volgraph_keep_learns_from_the_clients_which_replica_is_stale(
+    spec: str, tmp_path: Path, killed: bool, way_out: str
+) -> None:
+    Path(spec).write_text(Path(spec).read_text().replace("posix", "posix\n  option health-check-interval 0.2"))
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/f", b"old")
+    (tmp_path / "b").rename(tmp_path / "b.away")
+    with program(spec) as first, volgraph.open_sync(spec) as vol:
+        if killed:
+            vol.write_bytes("/f", b"new")
+        else:  # the client is idle, and still has to learn of it
+            first.tell("vol.write_bytes('/f', b'new')")
+        (first.kill if killed else first.end)()
+        swap_in_the_stale_disk(tmp_path)
+        with pytest.raises(OSError, match="b misses changes that a has") as caught:
+            vol.read_bytes("/f")
+        assert caught.value.errno == errno.ENOTCONN
+        if way_out == "it is forgotten":
+            assert command("heal", "--forget", "a", "--anyway", spec).returncode == 0
+        else:
+            (tmp_path / "a.away").rename(tmp_path / "a")
+        wait_until(lambda: vol.graph.top.state is State.UP, "the volume is up", 60)
+        assert vol.read_bytes("/f") == (b"old" if way_out == "it is forgotten" else b"new")
+
+
+def test_a_client_warns_if_the_next_owner_lacks_a_replica(
+    spec: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with following(spec) as second, program(spec) as first, volgraph.open_sync(spec) as vol:
+        first.end()
+        (tmp_path / "a").rename(tmp_path / "a.away")
+        second.soon()
+        assert vol.read_bytes("/hello") == b"hello"
+        wait_until(lambda: "mirror works without a" in caplog.text, "the client warns", 60)
