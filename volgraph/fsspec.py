@@ -32,7 +32,7 @@ from .copying import LocalTree, VolumeTree
 from .copying.copy import ONTO_ITSELF, refuse_brick, refuse_second_way
 from .directories import stat_result
 from .files import IO_BYTES_MAX, File, octets
-from .fsspec_callers import first_of_list, makes_parents
+from .fsspec_callers import first_of_list, makes_parents, read_by_dask_write
 from .fsspec_calls import blocking_twin, on_its_loop, with_blocking_twins
 from .fsspec_files import (
     Held,
@@ -49,9 +49,10 @@ from .fsspec_options import OPTIONS, usable
 from .fsspec_order import CopiesInOrder
 from .fsspec_paths import PROTOCOL, SpecOfUrl, divided, is_same, spec_of_chain, url_of, whole
 from .fsspec_pyarrow import of_one_folder_for_pyarrow
-from .fsspec_removed import Removed
+from .fsspec_removed import Moved, Removed
 from .fsspec_transactions import WholeTransaction, started_by_hand, transaction_of
 from .fsspec_volumes import SharedVolume
+from .paths import SYMLINKS_MAX
 from .text import encoded
 from .volume import Volume
 from .volume_names import NO_OBJECT
@@ -67,6 +68,7 @@ ONE_VOLUME_A_LIST = (
     ' [fsspec.open(url, "wb") for url in urls], or'
     " dask.dataframe.concat([dask.dataframe.read_csv(url) for url in urls])"
 )
+READ_BY_DASK = "Cannot overwrite a table that the same dask graph reads: write to a new directory, then move it"
 Info: TypeAlias = dict[str, Any]
 
 
@@ -200,6 +202,36 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
             if seen == path or await self._vol.exists(path):
                 await self._vol.rename(path, removed.temp)
             transaction.pending.has_removed(removed)
+
+    async def _rename(self, old: str, new: str) -> None:
+        vol, transaction = self._vol, transaction_of(self)
+        if transaction is None:
+            return await vol.rename(old, new)
+        source, target = await vol.lstat(old), await vol.lstat(new) if await self._is_there(new) else None
+        if target is not None and os.path.samestat(source, target):
+            return await vol.rename(old, new)  # changes nothing
+        is_replaced = target is not None and not S_ISDIR(target.st_mode) and not S_ISDIR(source.st_mode)
+        async with self._saving(transaction, new) if is_replaced else nullcontext():
+            with transaction.making(Moved(self._shared, self.volume, old, new, source)):
+                return await vol.rename(old, new)
+
+    @asynccontextmanager
+    async def _saving(self, transaction: WholeTransaction, path: str) -> AsyncIterator[None]:
+        """Keep a file that is about to be replaced. A hard link keeps the replacement atomic for readers."""
+        vol, saved = self._vol, Removed(self._shared, self.volume, path, False)
+        with transaction.making(saved):
+            try:
+                await vol.link(path, saved.temp)
+            except OSError as error:
+                if error.errno not in (errno.EOPNOTSUPP, errno.EPERM, errno.EMLINK):
+                    raise
+                await vol.rename(path, saved.temp)
+            try:
+                yield
+            except OSError:  # the caller may catch this and commit, which deletes the saved file
+                if not await self._is_there(path):
+                    await vol.rename(saved.temp, path)
+                raise
 
     def _seen(self, path: str) -> str:
         """An asynchronous filesystem shows a transaction its own files. zarr needs that: to change a part of a chunk,
@@ -346,6 +378,32 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     def modified(self, path: str) -> datetime:
         return datetime.fromtimestamp(self.info(path)["mtime"], UTC)
+
+    # --- removals --------------------------------------------------------------------------------------------------
+
+    _blocking_rm = blocking_twin("_rm", AbstractFileSystem.rm)
+
+    def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
+        """Remove files or trees. EINVAL if dask is about to overwrite a table that it has yet to read."""
+        for fs, sources in read_by_dask_write():
+            is_this_volume = isinstance(fs, VolumeFileSystem) and fs._which_volume() == self._which_volume()
+            if is_this_volume and any(self._overlap(path, source) for source in sources):
+                raise OSError(errno.EINVAL, READ_BY_DASK, path)
+        self._blocking_rm(path, recursive, maxdepth, **kwargs)
+
+    def _overlap(self, one: str, other: str) -> bool:
+        """Whether one path is the other or contains it, after symlinks are resolved."""
+        paths = [self._resolved(self._strip_protocol(path)) for path in (one, other)]
+        return os.path.commonpath(paths) in paths
+
+    def _resolved(self, path: str, links_left: int = SYMLINKS_MAX) -> str:
+        resolved = "/"
+        for name in path.split("/"):
+            resolved = os.path.normpath(os.path.join(resolved, name))
+            if links_left and self.islink(resolved):
+                target = os.path.join(os.path.dirname(resolved), self.volume.readlink(resolved))
+                resolved = self._resolved(target, links_left - 1)
+        return resolved
 
     # --- contents --------------------------------------------------------------------------------------------------
 

@@ -1,18 +1,19 @@
-"""What the functions of fsspec are told by a program, and do not pass on to the filesystem.
+"""Arguments that fsspec and dask receive from the application, but do not pass on to the filesystem.
 
-There is no other way to learn it than to read their arguments. Only those are read that fsspec documents.
+They can only be read from the caller's stack frame.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import CodeType
 from typing import Any
 
 from fsspec.core import get_fs_token_paths, open_files
 
 from .fsspec_options import flag
+from .fsspec_owners import stack_of
 
 CALLERS = 3
 """How far up the call is looked for. Calls further up are about another file."""
@@ -37,6 +38,30 @@ def makes_parents() -> bool:
     if told and not makes:
         raise TypeError(f"fsspec takes any text for a yes: write 'auto_mkdir': False, not {told!r}")
     return makes
+
+
+def read_by_dask_write() -> Iterator[tuple[object, list[str]]]:
+    """The filesystem and paths of each Parquet source of the `to_parquet` call in progress, if dask is making one.
+
+    With `overwrite=True` dask removes the destination before it reads its sources. Its own check for that compares the
+    source's URL with the destination's path, so it only works for local files.
+    """
+    parquet = sys.modules.get("dask.dataframe.dask_expr.io.parquet")
+    if parquet is None:
+        return
+    for frame in stack_of(sys._getframe(1)):
+        if frame.f_globals is vars(parquet) and frame.f_code.co_name == "to_parquet":
+            # Not `find_operations`: it skips the reads that `optimize` has fused.
+            todo, seen = [frame.f_locals["df"].expr], set[int]()
+            while todo:
+                expr = todo.pop()
+                if isinstance(expr, parquet.Expr) and id(expr) not in seen:
+                    seen.add(id(expr))
+                    todo += [each for op in expr.operands for each in (op if isinstance(op, list) else [op])]
+                    if isinstance(expr, parquet.ReadParquetFSSpec):
+                        options = expr.storage_options
+                        fs, paths, *_ = expr.engine.extract_filesystem(expr.path, expr.filesystem, {}, {}, options)
+                        yield getattr(fs, "fs", fs), paths  # the filesystem behind a cache
 
 
 def _arguments(function: Callable[..., Any]) -> dict[str, Any]:

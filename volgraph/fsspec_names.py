@@ -40,6 +40,10 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         """Remove something in a transaction."""
         raise NotImplementedError
 
+    async def _rename(self, old: str, new: str) -> None:
+        """Rename, so that the current transaction can undo it."""
+        raise NotImplementedError
+
     def _seen(self, path: str) -> str:
         """Where the file lies that the caller sees at a path."""
         raise NotImplementedError
@@ -134,18 +138,18 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         refuse_loss(sources, targets)
         for old, new in zip(sources, targets, strict=True):
             await refuse_link_onto_its_file(self._vol, old, new)
-        for old in sources if self._intrans else ():
-            self.transaction.refuse_if_stopped(old)
-            self.transaction.pending.refuse_to_use(old)
+        for path in (*sources, *targets) if self._intrans else ():
+            self.transaction.refuse_if_stopped(path)
+            self.transaction.pending.refuse_to_use(path)
         for old, new in zip(sources, targets, strict=True):
             await self._vol.lstat(old)  # ENOENT, before a directory is made for it
             try:
-                await self._vol.rename(old, new)
+                await self._rename(old, new)
             except FileNotFoundError:
                 if not self.auto_mkdir:
                     raise
                 await self._vol.makedirs(self._parent(new), exist_ok=True)
-                await self._vol.rename(old, new)
+                await self._rename(old, new)
 
     async def _moved(self, path1: Any, path2: Any) -> tuple[list[str], list[str]]:
         """What is moved, and the new path of each."""

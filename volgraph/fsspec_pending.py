@@ -6,7 +6,7 @@ import errno
 import os
 
 from .fsspec_files import Held
-from .fsspec_removed import Removed
+from .fsspec_removed import Moved, Removed
 
 
 class Pending:
@@ -23,7 +23,7 @@ class Pending:
             change.seems_free = not self._unlisted.isdisjoint(self._at(change.path))
             self._written.setdefault(change.path, []).append(change)
             self._written_temps[change.temp] = change
-        else:
+        elif not isinstance(change, Moved):
             self._removed.append(change)
             self._removed_temps.add(change.temp)
 

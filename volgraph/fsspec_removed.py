@@ -1,4 +1,4 @@
-"""What a transaction has removed. It lies hidden beside its place until the transaction ends."""
+"""Undo records for what a transaction removes or moves. A removed entry is hidden in its directory until the end."""
 
 from __future__ import annotations
 
@@ -60,6 +60,8 @@ class Removed:
             return
         if now is None:
             self.volume.rename(old, new)
+        elif os.path.samestat(before, now):  # it was saved as a hard link, and never replaced
+            self.volume.unlink(old)
         elif S_ISDIR(before.st_mode) and S_ISDIR(now.st_mode):
             for name in self.volume.listdir(old):
                 self._put_back(os.path.join(old, name), os.path.join(new, name))
@@ -73,3 +75,21 @@ class Removed:
             return self.volume.lstat(path)
         except (FileNotFoundError, NotADirectoryError):
             return None
+
+
+class Moved(Removed):
+    """A rename. Like a removal it is undone by renaming `temp`, here the destination, back to `path`."""
+
+    def __init__(self, shared: SharedVolume, volume: VolumeSync, old: str, new: str, source: os.stat_result) -> None:
+        super().__init__(shared, volume, old, S_ISDIR(source.st_mode))
+        self.temp, self._source = new, source
+
+    def commit(self) -> None:
+        self.leave()
+
+    def _put_back(self, old: str, new: str) -> None:
+        """Leave the destination alone unless it is the moved object: the rename may have failed, or another client may
+        have replaced it since."""
+        found = self._found(old)
+        if old != self.temp or (found is not None and os.path.samestat(found, self._source)):
+            super()._put_back(old, new)

@@ -12,7 +12,7 @@ from pathlib import PurePosixPath
 from typing import TypeAlias
 
 from .fsspec_files import Held
-from .fsspec_removed import Removed
+from .fsspec_removed import Moved, Removed
 
 Change: TypeAlias = Held | Removed
 
@@ -36,7 +36,7 @@ def take_back(changes: deque[Change]) -> OSError | None:
         while changes:
             each = changes[-1]
             try:
-                if hidden and _lies_in(each.path, hidden):  # it would not be found, and seem done
+                if hidden and any(_lies_in(path, hidden) for path in _paths(each)):  # it would seem done
                     left.appendleft(each)
                 else:
                     each.discard()
@@ -44,11 +44,15 @@ def take_back(changes: deque[Change]) -> OSError | None:
                 failed = failed or error
                 left.appendleft(each)
                 if isinstance(each, Removed) and not each.displaced:
-                    hidden.add(each.path)
+                    hidden.update(_paths(each))
             changes.pop()
     finally:
         changes.extend(left)
     return failed
+
+
+def _paths(change: Change) -> tuple[str, ...]:
+    return (change.path, change.temp) if isinstance(change, Moved) else (change.path,)
 
 
 def _lies_in(path: str, tops: set[str]) -> bool:
@@ -99,11 +103,11 @@ def _ways_back(removed: Removed) -> Iterator[str]:
         words = removed.shared.words
         return words.command("mv", f"{words.name}:{old}", path=new)
 
-    mark = os.urandom(3).hex()
+    mark, state = os.urandom(3).hex(), "moved" if isinstance(removed, Moved) else "hidden"
     for old, path in removed.displaced.items():
-        yield f"  the old {path} stays hidden, as its name is taken; to get it: {moving(old, f'{path}.old-{mark}')}"
+        yield f"  the old {path} stays {state}, as its name is taken; to get it: {moving(old, f'{path}.old-{mark}')}"
     if not removed.displaced:
         path = removed.path
         if removed.is_directory:  # `mv` would move the old one into it
             yield f"  if the folder {path} was made anew, move it away: {moving(path, f'{path}.new-{mark}')}"
-        yield f"  {path} stays hidden; to get it back: {moving(removed.temp, path)}"
+        yield f"  {path} stays {state}; to get it back: {moving(removed.temp, path)}"

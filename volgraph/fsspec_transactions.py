@@ -26,7 +26,7 @@ from .fsspec_interrupts import ctrl_c_put_off
 from .fsspec_owners import Owner, stack_of
 from .fsspec_pending import Pending
 from .fsspec_pyarrow import waiting_for_this_thread
-from .fsspec_removed import Removed
+from .fsspec_removed import Moved, Removed
 from .fsspec_rollback import Change, needless, put_off, take_back
 
 log = logging.getLogger("volgraph")
@@ -241,6 +241,9 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
                 raise
         removed = [each for each in self.files if isinstance(each, Removed)]
         self.files.clear()
+        for move in [each for each in removed if isinstance(each, Moved)]:
+            move.commit()
+        removed = [each for each in removed if not isinstance(each, Moved)]
         try:
             while removed:
                 removed[-1].commit()

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from contextvars import copy_context
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import anyio
 import dask
@@ -24,6 +25,7 @@ import pyarrow.fs
 import pytest
 import zarr
 
+from volgraph import Volume
 from volgraph.fsspec import VolumeFileSystem
 from volgraph.fsspec_files import Held
 
@@ -359,3 +361,87 @@ def test_an_outage_after_the_commit_names_what_only_takes_room(unsure: VolumeFil
     with pytest.raises(OSError, match=r"counts in full.*\n.*volgraph rm .*\.removed"), unsure.transaction:
         unsure.rm("/table")
         Path("outage").touch()
+
+
+# --- moves -----------------------------------------------------------------------------------------------------------
+
+BEFORE_MOVES = {"/a": b"a", "/b": b"b", "/c": b"c", "/dir/f": b"f"}
+
+
+def move_around(fs: VolumeFileSystem) -> None:
+    fs.mv("/a", "/b")
+    with fs.transaction:
+        fs.mv("/b", "/c")
+    fs.mv("/dir", "/new/dir")
+    fs.mv("/c", "/new/dir/f")
+    fs.pipe("/a", b"new")
+
+
+@pytest.fixture(params=["hard links", "no hard links"])
+def filled(request: pytest.FixtureRequest, fs: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch) -> VolumeFileSystem:
+    if request.param == "no hard links":
+        monkeypatch.setattr(Volume, "link", AsyncMock(side_effect=OSError(errno.EOPNOTSUPP, "no hard links")))
+    fs.pipe(BEFORE_MOVES)
+    return fs
+
+
+def test_a_failed_transaction_undoes_moves_and_restores_what_they_replaced(filled: VolumeFileSystem) -> None:
+    with suppress(KeyError), filled.transaction:
+        move_around(filled)
+        raise KeyError
+    assert contents(filled) == BEFORE_MOVES
+
+
+def test_a_committed_move_leaves_nothing_hidden(filled: VolumeFileSystem) -> None:
+    with filled.transaction:
+        move_around(filled)
+    assert contents(filled) == {"/a": b"new", "/new/dir/f": b"a"}
+
+
+@pytest.mark.parametrize("commit", [True, False])
+def test_a_refused_move_changes_nothing(
+    filled: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch, commit: bool
+) -> None:
+    async def rename(vol: Volume, old: str, new: str, usual=Volume.rename) -> None:
+        if old == "/a":
+            raise PermissionError(errno.EACCES, "refused")
+        await usual(vol, old, new)
+
+    monkeypatch.setattr(Volume, "rename", rename)
+    with suppress(KeyError), filled.transaction:
+        with pytest.raises(PermissionError):
+            filled.mv("/a", "/b")
+        if not commit:
+            raise KeyError
+    assert contents(filled) == BEFORE_MOVES
+
+
+def test_a_move_onto_a_pending_write_is_refused(fs: VolumeFileSystem) -> None:
+    """The commit would overwrite the moved file."""
+    fs.pipe("/a", b"a")
+    with fs.transaction:
+        fs.pipe("/b", b"b")
+        with pytest.raises(OSError, match="move or copy it after that"):
+            fs.mv("/a", "/b")
+    assert contents(fs) == {"/a": b"a", "/b": b"b"}
+
+
+def test_a_rollback_overwrites_no_file_that_took_the_name_of_a_moved_one(fs: VolumeFileSystem) -> None:
+    fs.pipe({"/a": b"a", "/b": b"b"})
+    with pytest.raises(KeyError) as caught, fs.transaction:
+        fs.mv("/a", "/b")
+        in_a_thread(fs.pipe, "/a", b"other")
+        raise KeyError
+    assert sorted(contents(fs).values()) == [b"a", b"b", b"other"]
+    assert "the old /a stays moved, as its name is taken" in caught.value.__notes__[0]
+
+
+def test_a_move_is_undone_after_an_outage(unsure: VolumeFileSystem) -> None:
+    unsure.pipe(BEFORE_MOVES)
+    with pytest.raises(KeyError) as caught, unsure.transaction:
+        unsure.mv("/a", "/b")
+        Path("outage").touch()
+        raise KeyError
+    assert "/a stays moved; to get it back" in caught.value.__notes__[0]
+    Path("outage").unlink()
+    assert contents(unsure) == BEFORE_MOVES

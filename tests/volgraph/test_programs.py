@@ -120,6 +120,33 @@ def test_dask_works_with_two_processes_while_a_copy_is_lost(mirror: Mirror) -> N
     assert len(fsspec.open_files(f"{mirror.url}/csv/*.csv")) == 4
 
 
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # pyarrow leaves the files of simplecache open
+def test_dask_cannot_overwrite_the_table_that_it_reads(tmp_path: Path) -> None:
+    (tmp_path / "m.vol").write_text("volume a\n  type storage/memory\nend-volume\n")
+    url = f"volgraph://{tmp_path}/m.vol:"
+    fs, _ = fsspec.url_to_fs(f"{url}/")
+    read = dask.dataframe.read_parquet
+    try:
+        dask.dataframe.from_pandas(FRAME, npartitions=2).to_parquet(f"{url}/t")
+        fs.volume.symlink("t", "/link")
+        for frame in (
+            read(f"{url}/t"),
+            read(f"{url}/t")[["size"]].assign(more=1).optimize(),
+            read(f"{url}/link"),
+            read(f"{url}/t*/*.parquet"),
+            read([f"{url}/t/part.1.parquet"]),
+            read("/t", filesystem=fs),
+            read(f"simplecache::{url}/t"),
+        ):
+            with pytest.raises((OSError, ValueError), match="Cannot overwrite a"):
+                frame.to_parquet(f"{url}/t", overwrite=True)
+        for _ in range(2):
+            read(f"{url}/t").to_parquet(f"{url}/t2", overwrite=True)
+        assert [len(pandas.read_parquet(f"{url}/{name}")) for name in ("t", "t2")] == [len(FRAME)] * 2
+    finally:
+        fs.close()
+
+
 def test_a_forked_process_opens_the_volume_anew(mirror: Mirror) -> None:
     code = f"""
 import fsspec, os
