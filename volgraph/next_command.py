@@ -86,6 +86,8 @@ def commands_in(advice: str, names: Collection[str], spec: SpecWords) -> Iterato
             yield NextCommand(spec.command("heal", "--accept", name, "--join"), f"joins the files of {name} with these")
         elif _says(advice, f"in its place: heal --accept {name}"):
             yield NextCommand(spec.command("heal", "--accept", name), "only if the old disk is lost for good")
+        elif _says(advice, f"keep its files: heal --accept {name}"):
+            yield NextCommand(spec.command("heal", "--accept", name), f"gives {name} an id of its own; its files stay")
         elif _says(advice, f"if it is a clone: heal --accept {name}"):
             yield NextCommand(spec.command("heal", "--accept", name), f"only if {name} has a disk of its own")
         elif _says(advice, f"only if it was replaced: heal --accept {name}"):

@@ -275,5 +275,5 @@ def test_a_file_that_was_saved_anew_on_the_disk_is_not_taken_for_its_backup() ->
     os.rename("a/d/0", "a/d/0~")
     Path("a/d/0").write_text("new")
     with failing() as vol:
-        assert "saved anew" in drained(vol)["/d/0"]
+        assert "copy it from the disk to a safe place first" in drained(vol)["/d/0"]
     assert "0" not in os.listdir("b/d")

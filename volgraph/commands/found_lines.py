@@ -41,6 +41,8 @@ def found_lines(found: Sequence[Finding], spec: SpecWords, path: str = "/", limi
     for kind, count in shown.items():
         if count > limit:
             yield f"{kind:11}  {count - int(limit):,} more. With --list each has a line"
+    if shown["double"]:
+        yield "--keep removes the other versions of the file: copy those that you need from their disks first"
     if lost:
         names = "its name" if lost == 1 else f"these {lost:,} names"
         remove = spec.command("heal", "--lost", "--discard", path=path if path != "/" else "")

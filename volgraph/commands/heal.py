@@ -308,7 +308,7 @@ def _what_helps(report: HealReport, away: Sequence[str], words: SpecWords, go_on
     if failing := _that_cannot(report):
         yield (
             f"the disk of {', '.join(failing)} is failing (dmesg tells more): replace it once the other copies have all"
-            " files. A file that no copy can read: remove it, or copy it in again from a backup"
+            " files. A file that no copy can read: restore it from a backup, or rescue it from the disk with ddrescue"
         )
     if crowded := _that_say(report, errno.E2BIG):
         yield (

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import shlex
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
@@ -144,8 +143,7 @@ def _missing_the_disk(graph: Graph, name: str) -> list[Unify]:
 
 def _about(disk: Foreign, afr: Afr, name: str, place: str) -> str:
     """What a person may do if the child has a disk of another mirror, or that of another `place` in the same volume.
-    First comes what keeps all files."""
-    from volgraph.translators import Posix
+    Every choice keeps all files."""
     from volgraph.translators.cluster.afr.children.foreign import files
 
     if place:
@@ -155,13 +153,11 @@ def _about(disk: Foreign, afr: Afr, name: str, place: str) -> str:
             f"{disk.source}, which would fill it, has only {files(disk.source_files)}. If the disk of {disk.source} is"
             f" not mounted, mount it. To fill {disk.source} from {name} instead: heal --accept {disk.source} --join"
         )
-    child = next(child for child in afr.children if child.name == name)
-    folders = [leaf.directory for leaf in children_first(child) if isinstance(leaf, Posix)]
-    how = f": find {shlex.quote(folders[0])} -mindepth 1 -delete" if len(folders) == 1 else ""
     return (
         "If it is the wrong disk, put the right one in."
         f" To join its files into {afr.name}: heal --accept {name} --join."
-        f" To fill it anew, empty it first{how}. These may be the last copies of its files"
+        f" To fill {name} without them, move them off the disk or give {name} a new directory: they may be the only"
+        " copies"
     )
 
 

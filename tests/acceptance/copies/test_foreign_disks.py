@@ -1,8 +1,6 @@
 """The disk of another mirror is in the place of a copy."""
 
 import errno
-import re
-import subprocess
 from pathlib import Path
 
 import anyio
@@ -63,8 +61,9 @@ def test_it_is_refused_with_whose_it_is_and_what_to_do(taken: str, a: Path, b: P
     assert refusal.value.strerror.startswith(
         f"b is not accepted: the disk belongs to another mirror, {taken} (copies left, b), and has 2 files. "
     )
-    (emptying,) = re.findall(r"empty it first: (find .* -delete)\.", refusal.value.strerror)
-    subprocess.run(emptying, shell=True, check=True)
+    assert refusal.value.strerror.endswith("give b a new directory: they may be the only copies")
+    b.rename(b.with_name("theirs"))
+    b.mkdir()
     accepted(a, b)
     assert healed(a, b) == {"x": b"ours", "y": b"ours alone"}
 

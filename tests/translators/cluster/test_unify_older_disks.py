@@ -16,7 +16,7 @@ import pytest
 
 import volgraph
 from tests.translators.cluster.unify_bench import Disks, Plan, error_of, unified
-from volgraph import Volume
+from volgraph import Translator, Volume
 from volgraph.graph import ROOT_LOC
 from volgraph.healing.decisions import accept, forget
 from volgraph.healing.unified import look_over
@@ -190,6 +190,37 @@ async def test_the_second_copy_is_kept_out_if_it_is_added_later(tmp_path: Path) 
         await look_over(vol.graph)
         assert "part a is kept out: it is a copy of the same mirror as b" in (await vol.health()).sentence
     assert [(tmp_path / name / "photo").read_bytes() for name in "ab"] == [b"twice"] * 2
+
+
+@pytest.mark.anyio
+async def test_a_disk_that_another_was_copied_onto_keeps_its_own_files(tmp_path: Path) -> None:
+    await write(pool(tmp_path), x_a=b"on a", y_b=b"only on b")
+    subprocess.run(["cp", "-a", "--remove-destination", f"{tmp_path}/a/.", tmp_path / "b"], check=True)
+    async with volgraph.open(pool(tmp_path)) as vol:
+        assert await error_of(vol.read_bytes("y.b")) == errno.ENOTCONN
+        health = await vol.health()
+        assert "b is kept out: its disk has the id of a" in health.sentence
+        assert "empty" not in health.sentence
+        assert [each.purpose for each in health.commands if "--accept b" in each.line] == [
+            "gives b an id of its own; its files stay"
+        ]
+        await accept(vol.graph, "b")
+        await look_over(vol.graph)
+    async with volgraph.open(pool(tmp_path)) as vol:
+        assert [await vol.read_bytes(name) for name in ("x.a", "y.b")] == [b"on a", b"only on b"]
+        assert (await vol.health()).verdict == "healthy"
+    assert sorted(str(path.relative_to(tmp_path)) for path in tmp_path.glob("[ab]/?.?")) == ["a/x.a", "b/y.b"]
+
+
+@pytest.mark.anyio
+async def test_a_second_route_to_one_disk_is_not_accepted_as_a_copy_of_it(tmp_path: Path) -> None:
+    await write(pool(tmp_path), x_a=b"on a")
+    a = brick(tmp_path, "a")
+    async with volgraph.open(Unify("pool", [a, Translator("b", [a])], namespace=brick(tmp_path, "names"))) as vol:
+        with pytest.raises(OSError, match="b: it has the same disk as a"):
+            await accept(vol.graph, "b")
+    async with volgraph.open(pool(tmp_path)) as vol:
+        assert (await vol.read_bytes("x.a"), (await vol.health()).verdict) == (b"on a", "healthy")
 
 
 @pytest.mark.parametrize("fate", ["die", "refuse", "lose", "down"])

@@ -8,6 +8,7 @@ children. They are compared each time that a member comes up:
 | has an id | has the id | takes part, also under another name than before |
 | has an id, and an old milestone | has the id | is kept out until a person accepts it (see milestones.py) |
 | has an id, and is one disk of a mirror | has the id under another name | is kept out until a person accepts it |
+| has the id of another child | awaits a disk at its name | is kept out; if accepted, it keeps its files |
 | has no id, but one of its copies has | has that id | takes over the id (see twins.py) |
 | has the id of another unify of the spec | has the name | is kept out, and cannot be accepted: two disks are swapped |
 | has no id, or another one | has the name | is kept out until a person accepts it: not mounted, or replaced |
@@ -54,6 +55,7 @@ NOT_MOUNTED = "its disk is not mounted or was replaced"
 ANOTHER_DISK = "another disk stands in its place"
 OF_OTHER_POOL = "it has a disk of "
 SAME_DISK = "it has the same disk as "
+COPIED_ID = "its disk has the id of "
 OLDER_DISK = "its disk was restored or replaced by an old copy: it has old files"
 SAME_MIRROR = "it is a copy of the same mirror as "
 ONE_COPY = "it may have old files: it is only one disk of the mirror "
@@ -119,7 +121,8 @@ def judge(known: Sequence[Disk], found: Mapping[str, str]) -> Verdict:
         if not id or id not in names:
             continue
         if id in at:
-            verdict.kept_out[name] = SAME_DISK + at[id]
+            is_awaited = any(disk.name == name and disk.id and disk.id not in found.values() for disk in known)
+            verdict.kept_out[name] = (COPIED_ID if is_awaited else SAME_DISK) + at[id]
             continue
         at[id] = name
         if names[id] != name:
@@ -208,7 +211,7 @@ async def _refuse_older_namespace(members: Members, roots: Roots) -> None:
         raise fail(
             errno.EIO,
             f"{members.name}: the namespace is older than the disks (bring back the one that was used last; if there is"
-            " none: put an empty directory in its place and heal --adopt builds it from the files)",
+            " none: move this one aside and create a new directory; heal --adopt builds it from the files)",
         )
 
 
@@ -218,17 +221,21 @@ def _note_drained(members: Members, known: Collection[Disk]) -> None:
 
 
 def next_step(name: str, why: str) -> str:
-    """What a person does about a child that is kept out."""
+    """The operator's next step for a quarantined child. Its disk may hold the only copy of a file, whatever its id
+    says, so no step erases it."""
     if why in (NOT_MOUNTED, ANOTHER_DISK, OLDER_DISK):
         return f"bring the right disk back; to use this one in its place: heal --accept {name}"
     if why.startswith(OF_OTHER_POOL):
-        return f"mount each disk at its own place; if this disk is to change its pool, give {name} an empty directory"
+        return "mount each disk at its own place; to move this disk to another pool: drain it in its old pool first"
     if why.startswith(ONE_COPY):
         return f"write the mirror in the spec again; to use this disk alone for good: heal --accept {name}"
+    if why.startswith(COPIED_ID):
+        source = why.removeprefix(COPIED_ID)
+        return f"mount the right disk; if {source} was copied onto this one then keep its files: heal --accept {name}"
     if why.startswith(SAME_DISK):
-        return f"correct its directory in the spec; if it is an old copy of that disk, give {name} an empty directory"
+        return "correct its directory in the spec; if it is a copy of that disk: list only one of the two in the spec"
     if why.startswith(SAME_MIRROR):
-        return f"make that mirror one child in the spec; or heal it, and then give {name} an empty directory"
+        return "make that mirror one child in the spec: each of its disks may have files that the other lacks"
     return "it is asked again by itself"
 
 
@@ -242,14 +249,17 @@ async def accept(members: Members, name: str) -> None:
         why = judge(known, found).kept_out.get(name, "")
         if why.startswith(SAME_DISK) or (why == NOT_MOUNTED and (why := await _of_other_pool(members, name))):
             raise fail(errno.EINVAL, f"{name}: {why} ({next_step(name, why)})")
+        is_copy = why.startswith(COPIED_ID)
+        if is_copy and await _share_storage(members, name, source := why.removeprefix(COPIED_ID)):
+            raise fail(errno.EINVAL, f"{name}: {SAME_DISK}{source} (correct its directory or server in the spec)")
         await _refuse_older_namespace(members, roots)
         if judge(known, found).renamed.get(found[name]) == name:  # one disk of a mirror
             await note_lost(members)
             await _write(members, [attrs.evolve(each, name=name) if each.id == found[name] else each for each in known])
-        if name in roots.older_disks:
+        if name in roots.older_disks and not is_copy:
             await note_lost(members)
             await _catch_up(members, name, roots.notes)
-        elif found[name] not in [disk.id for disk in known if disk.id]:
+        elif is_copy or found[name] not in [disk.id for disk in known if disk.id]:
             if other := (await second_copies(members, [name])).get(name):
                 raise fail(errno.EINVAL, f"{name}: {SAME_MIRROR}{other} ({next_step(name, SAME_MIRROR)})")
             if any(disk.name == name and disk.id for disk in known):
@@ -259,6 +269,17 @@ async def accept(members: Members, name: str) -> None:
             id = await _give_id(members, name)
             await _write(members, [*(disk for disk in known if disk.name != name), Disk(id, name)])
     members.generation += 1
+
+
+async def _share_storage(members: Members, one: str, other: str) -> bool:
+    """Whether two children lead to the same directory, as opposed to two copies of it: write to one, read the other."""
+    key, token = members.keys.probe, bytes.fromhex(members.new_id())
+    await members.by_name[one].setxattr(members.own_call(), ROOT_LOC, {key: token})
+    try:
+        root = await members.by_name[other].lookup(members.own_call({key: 0}), ROOT_LOC)
+    finally:
+        await members.by_name[one].removexattr(members.own_call(), ROOT_LOC, key)
+    return (root.xdata or {}).get(key) == token
 
 
 async def require_its_disk(members: Members, name: str, disk: Translator) -> None:

@@ -17,6 +17,8 @@ class OwnKeys:
         """On the root of a child: its id (see known_disks.py)."""
         self.milestone = f"trusted.volgraph.disk-milestone.{unify}"
         """On the root of a child: the last milestone that it has passed (see milestones.py)."""
+        self.probe = f"trusted.volgraph.disk-probe.{unify}"
+        """On the root of a child, briefly: detects two children that lead to one directory (see known_disks.py)."""
         self.disk_list = f"trusted.volgraph.disks.{unify}"
         """On the root of the namespace, like all that follow: the list of the disks."""
         self.noted_milestones = f"trusted.volgraph.disks-milestones.{unify}"
@@ -29,5 +31,7 @@ class OwnKeys:
         """There while `Members.may_have_doubles` is true."""
         self.of_namespace = (self.disk_list, self.lost, self.few, self.doubles, self.noted_milestones)
         """All that stand on the root of the namespace."""
-        self.all = frozenset((self.intent, self.label, self.debt, self.disk_id, self.milestone, *self.of_namespace))
+        self.all = frozenset(
+            (self.intent, self.label, self.debt, self.disk_id, self.milestone, self.probe, *self.of_namespace)
+        )
         """Callers can neither see nor change these."""

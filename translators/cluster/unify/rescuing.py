@@ -41,7 +41,7 @@ from .verdict import ABSENT, NO_ROOM, merged
 
 GIVE_UP = "heal --forget gives it up, with the disk"
 NOT_READ = f"the disk cannot read it: try fsck; {GIVE_UP}"
-SAVED_ANEW = "it was saved anew on the disk: remove it in the volume, and copy it in from the disk"
+SAVED_ANEW = "it was replaced out of band: copy it from the disk to a safe place first, then into the volume"
 OLD_COPY = f"the file is lost, and this is an old copy: copy it from the disk if you want it; {GIVE_UP}"
 NOT_USED = f"the volume does not use this file: copy it from the disk if you want it; {GIVE_UP}"
 
@@ -189,7 +189,7 @@ class Rescue:
         for child in members.children_up:
             if await is_at(members, child, gfid, Loc(gfid)):
                 if iatt.is_file and not await have_same_bytes(members, self._disk, gfid, child, gfid):
-                    raise Stays(f"{child.name} has another version of it: keep one, and remove the other on its disk")
+                    raise Stays(f"{child.name} has another version of it: move one of the two to a safe place")
                 await self._switch(names, child)
                 return child
         for target in await self.targets(names[0]):

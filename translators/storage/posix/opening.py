@@ -337,7 +337,8 @@ def _not_for_us(directory: str) -> OSError:
         return fail(
             errno.EINVAL,
             f"brick {directory} keeps its metadata in trusted.* attributes, and these are refused here. If it is a copy"
-            " on a file system without them: put an empty directory in its place. In a container: allow CAP_SYS_ADMIN",
+            " on a file system without them: keep it, and copy its files into a new brick through the volume. In a"
+            " container: allow CAP_SYS_ADMIN",
         )
     return fail(
         errno.EINVAL,

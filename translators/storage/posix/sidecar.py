@@ -393,8 +393,8 @@ def _unsigned(ino: int) -> int:
 def _damaged(how: str) -> OSError:
     return fail(
         errno.EUCLEAN,
-        f".glusterfs/{FILE_NAME} is damaged ({how}): restore it from a backup; or put an empty directory in the place"
-        " of this brick, and heal it from the other copies or copy the files into it through the volume",
+        f".glusterfs/{FILE_NAME} is damaged ({how}): restore it from a backup; or move this brick aside, create a"
+        " new one, and heal it from the other replicas or copy the old files into it through the volume",
     )
 
 
