@@ -119,27 +119,15 @@ def stale_replicas(mirrors: Iterable[Afr]) -> dict[str, dict[str, list[str]]]:
     Only those replicas journal that fact. If they are offline when the next owner starts, only the clients of this
     one can pass it on.
     """
-    return {
-        afr.name: {
-            afr.copies.name_of(child): sorted(map(afr.copies.name_of, afr.behind.newer_than(child))) for child in stale
-        }
-        for afr in mirrors
-        if (stale := afr.behind.children)
-    }
+    return {afr.name: stale for afr in mirrors if (stale := afr.stale_replicas)}
 
 
 async def _inherit_stale(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
-    """Take over `stale_replicas` of the previous owner, except where the journal is in reach or was given up."""
+    """Take over `stale_replicas` of the previous owner."""
     from volgraph.translators.cluster.afr import Afr
 
     for afr in volume.graph.find(Afr):
-        numbers = {child.name: number for number, child in enumerate(afr.children)}
-        forgotten = {child.name for child in afr.children if child.state is not State.UP and child.name in afr.kept_out}
-        for name, newer_names in arguments.get(afr.name, {}).items():
-            newer = frozenset(numbers[each] for each in set(newer_names) - forgotten)
-            if newer and not (numbers[name] in afr.copies.up and newer & afr.copies.up):
-                afr.behind.missed([numbers[name]], newer)
-                afr.take_part(afr.known.admitted, better=False)
+        afr.inherit_stale_replicas(arguments.get(afr.name, {}))
 
 
 async def _make_way(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:

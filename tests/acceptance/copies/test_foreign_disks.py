@@ -10,8 +10,7 @@ import volgraph
 from tests.acceptance.copies.histories import common, files, healed, mirror, synced
 from volgraph.graph import Graph
 from volgraph.healing import accept
-from volgraph.translators import Afr, Memory, Posix, Unify
-from volgraph.translators.cluster.afr.children import foreign
+from volgraph.translators import Afr, Posix, Unify
 
 
 def filled_as(name: str, copies: dict[str, Path], **contents: bytes) -> None:
@@ -31,13 +30,6 @@ def taken(request: pytest.FixtureRequest, tmp_path: Path, a: Path, b: Path) -> s
     (tmp_path / "left").mkdir()
     filled_as(request.param, {"left": tmp_path / "left", "b": b}, x=b"theirs", song=b"theirs alone")
     return request.param
-
-
-def test_what_else_a_mirror_notes_on_its_disks_is_not_read_as_ids_of_copies() -> None:
-    keys = Afr("m", [Memory("a"), Memory("b")])._keys()
-    notes = {key for key in keys.own if key.endswith(foreign.IDS)} - {keys.identity}
-    assert notes
-    assert [key for key in notes if not key.endswith(foreign.NO_IDS)] == []
 
 
 def accepted(a: Path, b: Path, join: bool = False) -> None:

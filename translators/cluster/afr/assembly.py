@@ -252,6 +252,22 @@ class Assembly(ReplicaSet):
         return {name: f"{why}; lost? heal --forget {name})" for name in names}
 
     @property
+    def stale_replicas(self) -> dict[str, list[str]]:
+        """By replica that has missed changes of this client, the replicas that have them."""
+        name_of = self.copies.name_of
+        return {name_of(child): sorted(map(name_of, self.behind.newer_than(child))) for child in self.behind.children}
+
+    def inherit_stale_replicas(self, stale: Mapping[str, Collection[str]]) -> None:
+        """Take over another client's `stale_replicas`, except where their journal is online or was given up."""
+        numbers, up = {child.name: number for number, child in enumerate(self.children)}, self.copies.up
+        forgotten = {child.name for child in self.children if child.state is not State.UP} & self.kept_out.keys()
+        for name in stale.keys() & numbers.keys():
+            newer = frozenset(numbers[each] for each in numbers.keys() & stale[name] if each not in forgotten)
+            if newer and not (numbers[name] in up and newer & up):
+                self.behind.missed([numbers[name]], newer)
+                self.take_part(self.known.admitted, better=False)
+
+    @property
     def settled(self) -> bool:
         return self.known.settled
 
