@@ -12,7 +12,7 @@ count, the name and the object that stood there. The record travels in the xdata
     removexattr of the root  `volgraph.missed` deletes the entries about one copy
 
 The last two act on the root and name their object in xdata (`page_of`, `part_of`): the record of a directory remains
-when the directory is gone.
+when the directory is gone. To add to such a record, an entry names the directory itself (`addressed_to`).
 """
 
 from __future__ import annotations
@@ -343,6 +343,21 @@ def page_of(gfid: Gfid, after: Missed | None = None) -> bytes:
 def part_of(gfid: Gfid, copy: str = EVERY_COPY) -> bytes:
     """For removexattr: name the entries of an object's record about one copy, or all of them."""
     return gfid + PART + copy.encode()
+
+
+def addressed_to(directory: Gfid, entry: Missed) -> Missed:
+    """For xattrop: redirect an entry to the record of a removed directory, which no fop can address.
+
+    Older bricks ignore the entry, because its name is not valid.
+    """
+    return attrs.evolve(entry, name=directory + PART + entry.name)
+
+
+def addressee(target: Gfid, entry: Missed) -> tuple[Gfid, Missed]:
+    """Undo `addressed_to`. Any other entry belongs to the `target` of its xattrop."""
+    if entry.name[16:17] != PART:
+        return target, entry
+    return Gfid(entry.name[:16]), attrs.evolve(entry, name=entry.name[17:])
 
 
 def object_of(asked: object) -> tuple[Gfid, bytes]:

@@ -9,14 +9,14 @@ missed each name, and what stood there (`graph/missed.py`). So both directions n
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import attrs
 
 from volgraph.graph import Call, Gfid, XattropKind
 from volgraph.graph.lazy_attrs import define, field
-from volgraph.graph.missed import MISSED_KEY, UNKNOWN, Missed, copy_tag, pack, unpack
+from volgraph.graph.missed import MISSED_KEY, PART, UNKNOWN, Missed, copy_tag, pack, unpack
 
 from .glusterfs_healers import AFR, COUNTERS, blames
 from .wire.xdr import from_text, text
@@ -30,7 +30,7 @@ def one_name_a_call(call: Call, values: Mapping[str, bytes]) -> Iterator[tuple[C
     """The xattrops to send in place of one that carries a record. Only the last one counts: a brick must know all names
     before it blames a copy."""
     missed = unpack(call.asked(MISSED_KEY))
-    names: Sequence[bytes] = list(dict.fromkeys(entry.name for entry in missed if entry.name))
+    names = list(dict.fromkeys(entry.name for entry in missed if entry.name and PART not in entry.name))
     nothing = {key: bytes(len(value)) for key, value in values.items()}
     for number, name in enumerate(names, 1):
         with_name = call.with_xdata({**(call.xdata or {}), CHANGED_NAME: from_text(name)})

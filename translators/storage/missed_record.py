@@ -31,6 +31,7 @@ from volgraph.graph.missed import (
     Missed,
     Standing,
     Stood,
+    addressee,
     copy_tag,
     is_copy_tag,
     object_of,
@@ -129,7 +130,8 @@ class MissedRecord(ABC):
                     self._drop(file, b"")
             self.drop_leftovers(gfid, stored, wanted)
         if call.xdata and MISSED_KEY in call.xdata and permission.exempt(call):
-            self.add(gfid, unpack(call.xdata[MISSED_KEY]))
+            for owner, entry in (addressee(gfid, each) for each in unpack(call.xdata[MISSED_KEY])):
+                self.add(owner, [entry])
 
     def answer(self, call: Call) -> bytes:
         """The answer to getxattr of the root: one page of the record. The call's xdata names the object. EINVAL."""

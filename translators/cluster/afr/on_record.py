@@ -36,6 +36,7 @@ from volgraph.graph.missed import (
     UNKNOWN,
     Missed,
     Stood,
+    addressed_to,
     copy_tag,
     pack,
     page_of,
@@ -342,8 +343,11 @@ async def owe_contents(
 
 
 async def record_of_another(afr: ReplicaSet, call: Call) -> Xattrs:
-    """One page of the record that an afr above this one keeps here. All copies are asked, as each may have missed a
-    part."""
+    """Return one page of the journal that a mirror above keeps here.
+
+    Each replica may have missed a part, so the page is the union of all. If they have different entries for one name,
+    the reader gets all of them: nothing tells which was written first.
+    """
     answers = wind(afr.copies.children_up(), Translator.getxattr, call, ROOT_LOC, MISSED_KEY)
     outcomes = await afr.laggards.gather(answers, frozenset(afr.copies.up))
     replies = [outcome.value for outcome in outcomes if outcome.value is not None]
@@ -351,9 +355,22 @@ async def record_of_another(afr: ReplicaSet, call: Call) -> Xattrs:
         raise combined_error(outcomes)
     pages = [page for reply in replies if (page := list(unpack(reply.values.get(MISSED_KEY))))]
     end = min((page[-1].name for page in pages), default=b"")
-    found: dict[tuple[bytes, str], Missed] = {}
-    for entry in (entry for page in pages for entry in page if entry.name <= end):
-        known = found.setdefault((entry.name, entry.copy), entry)
-        if entry.stood.is_ours and not known.stood.is_ours:
-            found[entry.name, entry.copy] = entry
-    return Xattrs({MISSED_KEY: pack(found[key] for key in sorted(found))})
+    found = dict.fromkeys(entry for page in pages for entry in page if entry.name <= end)
+    return Xattrs({MISSED_KEY: pack(sorted(found, key=lambda each: (each.name, each.copy, not each.stood.is_ours)))})
+
+
+async def journal_from_above(afr: ReplicaSet, call: Call, child: int, gfid: Gfid) -> list[Missed]:
+    """Return the entries that mirrors above have journaled on a replica for an object, ready to be sent to another.
+
+    The entries of the removed directories that they name are included, since no heal visits those.
+    """
+    node, own = afr.children[child], {EVERY_COPY, *map(copy_tag, afr.copies.keys.pending)}
+    found, todo, seen = list[Missed](), [gfid], {gfid}
+    while todo:
+        owner = todo.pop()
+        entries = [entry for entry in await read_record(node, call, owner) if entry.copy not in own]
+        found += entries if owner == gfid else [addressed_to(owner, entry) for entry in entries]
+        directories = {entry.stood.gfid for entry in entries if entry.stood.is_directory} - seen
+        seen |= directories
+        todo += sorted(directories)
+    return found

@@ -50,7 +50,7 @@ from .examining import (
 from .healing import AfterOthers, Healing, NotNow
 from .keeping import CAPABILITY, keep_bytes_beside, set_attributes
 from .later_writes import was_written_later
-from .notes import keep_keys_from_above
+from .notes import copy_journal_from_above, keep_keys_from_above
 from .renamed_files import require_same_name
 from .report import NOWHERE_WHOLE
 from .restored_marks import doubt_restored_marks
@@ -551,6 +551,7 @@ async def heal_metadata(healing: Healing, found: Callable[[Gfid], None]) -> bool
     for sink in sorted(sinks):
         try:
             await _copy_attributes(healing, source, sink)
+            await copy_journal_from_above(healing, source, sink)
         except OSError as error:
             errors[sink] = error
     await healing.absolve(Kind.METADATA, sources | (sinks - errors.keys()))

@@ -11,13 +11,15 @@ from collections.abc import Iterable
 from volgraph.graph import Iatt, Xdata
 from volgraph.graph.lazy_attrs import frozen
 from volgraph.translators.cluster.kept_from_above import KEPT_FROM_ABOVE
-from volgraph.translators.storage.heal_index import AFR_PREFIX
+from volgraph.translators.storage.heal_index import AFR_PREFIX, XATTROP, marked
 
-from ..changelog import Keys, highest
+from ..changelog import ZEROS, Keys, highest
+from ..on_record import journal_from_above
 from .comparing import device, xattrs_to_share
 from .healing import Healing
 from .report import difference
 
+ENTRIES_PER_CALL = 200
 NOTES = ("trusted.afr.", "trusted.volgraph.disk", *KEPT_FROM_ABOVE)
 """Their names begin so. The second is for the ids of a unify above: a disk had them before it got a twin."""
 
@@ -47,6 +49,19 @@ def differ_only_in_afr_keys(keys: Keys, one: Seen, other: Seen) -> bool:
     first, second = xattrs_to_share(keys, one.xattrs, other.xattrs)
     differing = (name for name in {*first, *second} if first.get(name) != second.get(name))
     return not difference("", one.iatt, "", other.iatt) and all(name.startswith(AFR_PREFIX) for name in differing)
+
+
+async def copy_journal_from_above(healing: Healing, source: int, sink: int) -> None:
+    """Copy the journal entries that belong to the pending counters of mirrors above.
+
+    With the counters alone, the sink could not tell such a mirror which objects were removed, and they would return.
+    """
+    keys = healing.afr.copies.keys
+    xattrs, _ = xattrs_to_share(keys, healing.xattrs[source], healing.xattrs[sink])
+    if XATTROP in marked(xattrs):
+        entries = await journal_from_above(healing.afr, healing.call, source, healing.gfid)
+        for start in range(0, len(entries), ENTRIES_PER_CALL):
+            await healing.add(sink, healing.loc, {keys.dirty: ZEROS}, entries[start : start + ENTRIES_PER_CALL])
 
 
 async def keep_keys_from_above(healing: Healing, winner: int) -> None:

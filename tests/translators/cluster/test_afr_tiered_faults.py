@@ -1,0 +1,42 @@
+"""Faults on several levels of a served tree, as found by random histories and by the simulation."""
+
+
+import anyio
+import pytest
+
+from tests.translators.cluster.served_tree import put, served_tree
+from volgraph.testing import run
+
+
+@pytest.mark.parametrize("leaf", ["n00", "n01"])
+@pytest.mark.parametrize("other_leaf_fails", [False, True])
+def test_a_removal_that_only_one_leaf_journaled_is_applied(leaf, other_leaf_fails):
+    """Site n1 is offline throughout. In site n0, one leaf misses the removals and is healed."""
+
+    async def main():
+        async with served_tree(2, self_heal_daemon=False) as tree:
+            vol = tree.vol
+            await vol.makedirs("/tree/inner")
+            for path in ("/replaced", "/removed", "/tree/inner/file"):
+                await put(vol, path)
+            async with tree.offline("n1"):
+                tree.network.partition("n0", leaf)
+                await anyio.sleep(70)
+                await vol.unlink("/replaced")
+                await vol.unlink("/removed")
+                await vol.rmtree("/tree")
+                tree.network.mend("n0", leaf)
+                await anyio.sleep(30)
+                await vol.mkdir("/replaced")
+            if other_leaf_fails:
+                tree.network.partition("n0", {"n00": "n01", "n01": "n00"}[leaf])
+                await anyio.sleep(70)
+            await vol.heal()
+            assert await vol.listdir("/") == ["replaced"]
+            tree.network.mend()
+            await anyio.sleep(30)
+            assert (await vol.heal()).clean
+            for brick in ("n00", "n01", "n10", "n11"):
+                assert tree.nodes[brick].image().keys() == {"/", "/replaced"}
+
+    run(main, seed=1)
