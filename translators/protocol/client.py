@@ -584,7 +584,7 @@ class Client(Translator):
         self._not_up_there = self._remote_state is not State.UP
         if self._remote_state is State.UNKNOWN:
             self.down_reason = f"{self.server}: {self.remote_subvolume} is coming up there"
-        elif self._remote_state is State.DOWN and self.standbys and self._attached is not None:
+        elif self._remote_state is State.DOWN and self._attached is not None and self._leaves_when_down:
             self._attached.end(f"{self.remote_subvolume} is down there")
         elif self._remote_state is State.DOWN:
             self._go_down(f"{self.remote_subvolume} is down there")
@@ -593,6 +593,15 @@ class Client(Translator):
             for each in self._candidates:
                 each.failure = ""
             self.rise(ChildUp(self))
+
+    @property
+    def _leaves_when_down(self) -> bool:
+        """Whether to end the connection when the served volume goes down.
+
+        A standby may be up instead. And a mirror that is down keeps this client's locks on its remaining replicas. No
+        unlock can be sent to it, but the server releases the locks of a connection that ends.
+        """
+        return bool(self.standbys) or self.server_heals is not False
 
     def _go_down(self, reason: str) -> None:
         self._ready = None

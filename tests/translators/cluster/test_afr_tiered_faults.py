@@ -4,7 +4,8 @@
 import anyio
 import pytest
 
-from tests.translators.cluster.served_tree import put, served_tree
+from tests.translators.cluster.served_tree import empty_tree, put, served_tree
+from volgraph.graph import ROOT_LOC, Call, EntryLockCommand, LockType
 from volgraph.testing import run
 
 
@@ -38,5 +39,23 @@ def test_a_removal_that_only_one_leaf_journaled_is_applied(leaf, other_leaf_fail
             assert (await vol.heal()).clean
             for brick in ("n00", "n01", "n10", "n11"):
                 assert tree.nodes[brick].image().keys() == {"/", "/replaced"}
+
+    run(main, seed=1)
+
+
+def test_locks_are_released_below_an_inner_node_that_loses_its_quorum():
+    """The client cannot unlock through a node that is down, but the node's other leaf still holds the lock."""
+
+    async def main():
+        async with empty_tree() as tree:
+            inner = await tree.serve(await tree.mirror("n0", (0, 0), quorum_type="auto"))
+            await tree.open(inner)
+            caller = Call(lk_owner=b"mirror above")
+            await inner.entrylk(caller, "above", ROOT_LOC, None, EntryLockCommand.TRY, LockType.WRITE)
+            assert tree.nodes["n01"].locks.held == 1
+            tree.network.cut("n0", "n00")
+            await anyio.sleep(30)
+            assert [tree.nodes[leaf].locks.held for leaf in ("n00", "n01")] == [0, 0]
+            assert await tree.vol.listdir("/") == []
 
     run(main, seed=1)
