@@ -1,5 +1,6 @@
 """Faults on several levels of a served tree, as found by random histories and by the simulation."""
 
+import errno
 
 import anyio
 import pytest
@@ -56,6 +57,27 @@ def test_locks_are_released_below_an_inner_node_that_loses_its_quorum():
             tree.network.cut("n0", "n00")
             await anyio.sleep(30)
             assert [tree.nodes[leaf].locks.held for leaf in ("n00", "n01")] == [0, 0]
+            assert await tree.vol.listdir("/") == []
+
+    run(main, seed=1)
+
+
+@pytest.mark.parametrize("depth", [1, 2])
+def test_a_write_to_an_unlinked_file_does_not_restore_it_from_a_stale_replica(depth):
+    """The file is open on n0 only, and unlinked on n1 only. So it no longer exists on any good replica."""
+
+    async def main():
+        async with served_tree(depth, self_heal_daemon=False) as tree:
+            await put(tree.vol, "/f")
+            async with tree.offline("n1"):
+                file = await tree.vol.open("/f", "r+")
+            async with tree.offline("n0"):
+                await tree.vol.unlink("/f")
+            with pytest.raises(OSError) as caught:
+                await file.write(b"late")
+            file.drop()
+            assert caught.value.errno in (errno.ESTALE, errno.ENOENT)
+            assert (await tree.vol.heal()).clean
             assert await tree.vol.listdir("/") == []
 
     run(main, seed=1)

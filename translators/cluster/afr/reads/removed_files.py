@@ -7,7 +7,7 @@ name, and is the only one that finds it by its gfid. It is left out all the same
 
 from __future__ import annotations
 
-from contextlib import suppress
+import errno
 
 from volgraph.graph import Call, Fd, Loc
 
@@ -22,9 +22,13 @@ async def left_with_a_name(afr: ReplicaSet, target: Loc | Fd) -> frozenset[int]:
     if state is None or not isinstance(target, Fd) or state.missed_removal.isdisjoint(afr.copies.up):
         return NOBODY
     others, is_removed = frozenset(afr.copies.up - state.missed_removal), False
-    for child in sorted(others):  # one that was away when the file was opened does not have it any more
-        with suppress(OSError):
+    for child in sorted(others):
+        try:
             found = await afr.laggards.ask_one(child, lambda node: node.fstat(Call(pid=-1), target), others)
+        except OSError as error:  # a replica on which the file was not open has deleted it with its last name
+            had_every_name = child not in state.missed_link and child not in afr.copies.unfilled
+            is_removed = is_removed or (had_every_name and error.errno in (errno.ENOENT, errno.ESTALE))
+        else:
             if found.iatt.nlink:
                 return NOBODY
             is_removed = True
