@@ -19,7 +19,7 @@ from volgraph.testing.playing.shrinking import assert_or_shrink
 from volgraph.testing.playing.simulate import simulate
 from volgraph.testing.playing.strategies import faults, trees, workloads
 from volgraph.testing.playing.tree import Tree, afr, brick, unify
-from volgraph.testing.playing.workload import CRASHES, Do, Fault, Go, Step, draw_faults, draw_workload
+from volgraph.testing.playing.workload import CRASHES, DELAYS, Do, Fault, Go, Step, draw_faults, draw_workload
 from volgraph.testing.time.loop import BACKENDS
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.healing.crawl import Crawler
@@ -110,7 +110,7 @@ def test_every_kind_of_fault_is_drawn(record_property: Callable[[str, object], N
         told = ", ".join(f"{what} {number}" for counts in (kinds, crashes, codes) for what, number in counts.items())
         record_property("faults drawn in 200 seeds", f"{name}: {told}")
 
-        assert min(kinds[kind.value] for kind in Go) >= 50
+        assert min(kinds[kind.value] for kind in Go if kind not in DELAYS) >= 50
         assert min(codes["EIO"], codes["short"]) >= 20
         assert crashes.keys() == (set(CRASHES) if list(tree.mirrored()) else {"all"})
         assert min(crashes.values()) >= 5

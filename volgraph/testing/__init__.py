@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from .playing.shrinking import assert_or_shrink, shrink
     from .playing.simulate import simulate
     from .playing.strategies import faults, scenes, trees, workloads
-    from .playing.tree import Tree, afr, brick, node, unify
-    from .playing.workload import Fault, draw_faults, draw_workload
+    from .playing.tree import Tree, afr, brick, node, served, unify
+    from .playing.workload import Fault, draw_delays, draw_faults, draw_workload
     from .sweeping.fated import (
         LATE,
         OK,
@@ -76,8 +76,8 @@ _HOMES = {
     **dict.fromkeys(("History", "assert_invariants", "violations"), ".playing.history"),
     **dict.fromkeys(("assert_or_shrink", "shrink"), ".playing.shrinking"),
     "simulate": ".playing.simulate",
-    **dict.fromkeys(("Tree", "afr", "brick", "node", "unify"), ".playing.tree"),
-    **dict.fromkeys(("Fault", "draw_faults", "draw_workload"), ".playing.workload"),
+    **dict.fromkeys(("Tree", "afr", "brick", "node", "served", "unify"), ".playing.tree"),
+    **dict.fromkeys(("Fault", "draw_delays", "draw_faults", "draw_workload"), ".playing.workload"),
     **dict.fromkeys(("OK", "REQUEST_LOST", "REPLY_LOST", "LATE", "REPLY_LATE"), ".sweeping.fated"),
     **dict.fromkeys(("Fate", "Fated", "Phase", "Where", "failing", "failing_late", "short"), ".sweeping.fated"),
     "payload": ".payloads",
@@ -121,6 +121,7 @@ __all__ = [
     "assert_or_shrink",
     "brick",
     "check",
+    "draw_delays",
     "draw_faults",
     "draw_workload",
     "failing",
@@ -133,6 +134,7 @@ __all__ = [
     "play",
     "run",
     "scenes",
+    "served",
     "short",
     "shrink",
     "simulate",

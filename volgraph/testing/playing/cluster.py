@@ -1,12 +1,14 @@
-"""The servers of a simulated cluster: each brick on a host of its own, which may be killed and started again."""
+"""The servers of a simulated cluster: one host for each brick and served node, which can be killed and restarted."""
 
 from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 from itertools import count
+from types import MappingProxyType
 from typing import Any
 
 import anyio
@@ -14,6 +16,7 @@ import anyio.abc
 import attrs
 
 from volgraph.graph import Graph, ReplyFuture, Seams, Translator
+from volgraph.keeping.staleness import look_for_stale_copies
 from volgraph.translators.protocol.client import Client
 from volgraph.translators.protocol.server import Server
 from volgraph.translators.storage.heal_index import INDEXES
@@ -21,6 +24,7 @@ from volgraph.translators.storage.memory import Fault as Failing
 from volgraph.translators.storage.memory import Faults, Keep, Memory, MemoryStore
 from volgraph.translators.storage.memory.sparse import PAGE
 
+from ..time.loop import call_later
 from ..time.network import SimNetwork
 from ..time.seams import SimClock, simulated
 from ..time.transcript import note
@@ -67,11 +71,8 @@ class BrickHost:
         self._stop, self._stopped = ReplyFuture(), ReplyFuture()
         self.node = Memory(self.name, store=self.store)
         self.fill(self.full)
-        server = Server(
-            f"{self.name}-server", [self.node], listen_port=PORT, bind_address="0.0.0.0", auth={self.name: "*"}
-        )
         try:
-            async with Graph(server, self.seams):
+            async with Graph(server_of(self.node), self.seams):
                 task_status.started()
                 await self._stop
         finally:
@@ -109,13 +110,63 @@ class BrickHost:
             await self._stopped
 
 
+@attrs.define(eq=False)
+class InnerHost:
+    """The process of a served node. It has no state of its own, and heals its mirrors as `volgraph serve` does."""
+
+    name: str
+    network: SimNetwork
+    seams: Seams
+    new_top: Callable[[], Translator]
+    graph: Graph | None = None
+    _stop: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
+    _stopped: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
+
+    @property
+    def running(self) -> bool:
+        return self.graph is not None
+
+    async def run(self, *, task_status: anyio.abc.TaskStatus[None]) -> None:
+        """Serve until `kill` or `stop`."""
+        self._stop, self._stopped = ReplyFuture(), ReplyFuture()
+        self.network.revive(self.name)
+        self.graph = Graph(server_of(self.new_top()), self.seams)
+        try:
+            async with self.graph:
+                look_for_stale_copies(self.graph)
+                task_status.started()
+                await self._stop
+        finally:
+            self.graph = None
+            self._stopped.resolve(None)
+
+    async def kill(self, keep: Keep = "all") -> None:
+        """Exit as on SIGKILL: nothing that the graph sends from now on arrives. There is no disk to `keep`."""
+        if self.running:
+            note(f"kill {self.name}")
+            self.network.die(self.name)
+            await self.stop()
+
+    async def stop(self) -> None:
+        if self.running:
+            self._stop.resolve(None)
+            await self._stopped
+
+
+def server_of(top: Translator) -> Server:
+    return Server(f"{top.name}-server", [top], listen_port=PORT, bind_address="0.0.0.0", auth={top.name: "*"})
+
+
 def to_brick(name: str, **options: Any) -> Client:
-    """A connection to the brick of this name."""
+    """A connection to the brick or served node of this name."""
     return Client(name, remote_host=name, remote_port=PORT, remote_subvolume=name, **options)
 
 
 class Cluster:
-    """All bricks of a tree, on one network."""
+    """All servers of a tree, on one network. `hosts` has those of the bricks, `inner` those of the served nodes."""
+
+    link_options: Mapping[str, Any] = MappingProxyType({})
+    """The options of every protocol/client."""
 
     def __init__(self, tree: Tree, seed: int, tasks: anyio.abc.TaskGroup) -> None:
         self.tree = tree
@@ -128,6 +179,14 @@ class Cluster:
             )
             for name in tree.bricks()
         }
+        self.inner = {
+            name: InnerHost(name, self.network, simulated(seed, name, self.network), partial(self._build_served, top))
+            for name, top in tree.servers().items()
+            if top.served
+        }
+        self.servers: dict[str, BrickHost | InnerHost] = {**self.hosts, **self.inner}
+        """All hosts but the clients. Each comes before the server above it."""
+        self._latency: dict[tuple[str, str], float] = {}
         self._lives = count()
         """Numbers the processes of clients. Each draws random numbers of its own: with equal ones two processes of a
         client would give two objects one gfid."""
@@ -136,26 +195,29 @@ class Cluster:
         """By client that was killed, how many seconds it stays away."""
 
     async def start(self) -> None:
-        for name in self.hosts:
+        for name in self.servers:
             await self.restart(name)
 
     async def restart(self, name: str) -> None:
-        if not self.hosts[name].running:
+        if not self.servers[name].running:
             note(f"start {name}")
-            await self._tasks.start(self.hosts[name].run)
+            await self._tasks.start(self.servers[name].run)
 
     async def stop(self) -> None:
-        for host in self.hosts.values():
-            await host.stop()
+        for name in (*reversed(self.inner), *self.hosts):
+            await self.servers[name].stop()
 
     def client(self, host: str, **options: Any) -> Graph:
         """The graph of a new client on `host`, not started; its protocol/clients have these options."""
-        return self.graph(host, build(self.tree, lambda name: to_brick(name, **options)))
+        return self.graph(host, build(self.tree, partial(to_brick, **{**self.link_options, **options})))
 
     def graph(self, host: str, top: Translator) -> Graph:
         seams = simulated(self.seed, host, self.network)
         seams.random = random.Random(f"{self.seed}/{host}/{next(self._lives)}")
         return Graph(top, seams)
+
+    def _build_served(self, top: Tree) -> Translator:
+        return build(attrs.evolve(top, served=False), partial(to_brick, **self.link_options))
 
     @asynccontextmanager
     async def process(self, host: str) -> AsyncIterator[Graph]:
@@ -185,7 +247,7 @@ class Cluster:
         happened: Counter[str] = Counter()
         for fault in sorted(faults, key=lambda each: each.when):
             await anyio.sleep(max(0.0, fault.when - anyio.current_time()))
-            hit = self.hosts[fault.brick].running or fault.what is Go.RESTART
+            hit = self.servers[fault.brick].running or fault.what is Go.RESTART
             if fault.what is Go.CLIENT_KILL:
                 hit = f"client-{fault.client}" in self._processes
             happened[fault.what.value] += hit
@@ -199,9 +261,11 @@ class Cluster:
             host.fill(False)
             host.cure()
             await self.restart(name)
+        for name in self.inner:
+            await self.restart(name)
 
     async def _happen(self, fault: Fault) -> None:
-        host, client = self.hosts[fault.brick], f"client-{fault.client}"
+        host, client = self.servers[fault.brick], self.tree.server_above(fault.brick) or f"client-{fault.client}"
         match fault.what:
             case Go.CUT:
                 self.network.cut(client, fault.brick)
@@ -215,14 +279,26 @@ class Cluster:
                 await host.kill(fault.keep)
             case Go.RESTART:
                 await self.restart(fault.brick)
-            case Go.FULL | Go.ROOM:
+            case Go.FULL | Go.ROOM if isinstance(host, BrickHost):
                 host.fill(fault.what is Go.FULL)
-            case Go.SICK:
+            case Go.SICK if isinstance(host, BrickHost):
                 host.sicken(fault.every, fault.code)
-            case Go.CURED:
+            case Go.CURED if isinstance(host, BrickHost):
                 host.cure()
             case Go.CLIENT_KILL:
-                self.kill_client(client, fault.seconds)
+                self.kill_client(f"client-{fault.client}", fault.seconds)
             case Go.SKEW:
                 assert isinstance(host.seams.clock, SimClock)
                 host.seams.clock.skew_seconds = fault.seconds
+            case Go.LATENCY:
+                self._latency[client, fault.brick] = fault.seconds
+                self._delay_replies(client, fault.brick, 0.0)
+            case Go.LATE_REPLIES:
+                self._delay_replies(client, fault.brick, fault.seconds)
+                call_later(fault.seconds, partial(self._delay_replies, client, fault.brick, 0.0))
+            case Go.FREEZE:
+                self.network.freeze(fault.brick, fault.seconds)
+
+    def _delay_replies(self, client: str, server: str, seconds: float) -> None:
+        latency = self._latency.get((client, server), 0.0)
+        self.network.set_latency(client, server, latency, back=latency + seconds)

@@ -55,6 +55,8 @@ def troubles(faults: Iterable[Fault]) -> list[Trouble]:
         elif fault.what in (Go.CUT, Go.BLACK_HOLE):
             silent = SILENT_SECONDS if fault.what is Go.BLACK_HOLE else 0.0
             found.append(Trouble(fault.brick, fault.when, fault.when + silent))
+        elif fault.what in (Go.FREEZE, Go.LATE_REPLIES):
+            found.append(Trouble(fault.brick, fault.when, fault.when + 2 * fault.seconds))
     healed = [attrs.evolve(trouble, end=trouble.end + HEALED_SECONDS) for trouble in found]
     return [attrs.evolve(trouble, end=_all_well(trouble, healed)) for trouble in healed]
 
@@ -87,7 +89,12 @@ class Losses:
     troubles: list[Trouble] = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.troubles = troubles(self.faults)
+        servers = self.tree.servers()
+        self.troubles = [
+            attrs.evolve(trouble, brick=brick)
+            for trouble in troubles(self.faults)
+            for brick in servers[trouble.brick].bricks()  # the trouble of a served node affects all bricks below it
+        ]
 
     def undo_from(self, called: float, returned: float, synced: float) -> float:
         """From when on an acked operation may be undone. `synced` is when an fsync that covers it was acked: a later

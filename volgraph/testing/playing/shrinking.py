@@ -153,6 +153,8 @@ def code(history: History) -> str:
 def tree_code(tree: Tree) -> str:
     if tree.type == BRICK:
         return f'brick("{tree.name}")'
+    if tree.served:
+        return f"served({tree_code(attrs.evolve(tree, served=False))})"
     if tree.make is not None:
         more = [f"{name}={value!r}" for name, value in (("name", tree.name), *tree.options)]
         return f"node({', '.join([tree.type, *map(tree_code, tree.children), *more])})"

@@ -112,9 +112,11 @@ async def _heal_and_read(cluster: Cluster, history: History) -> None:
     """Heal from the lowest afr up until a heal changes nothing any more. Then read everything from the top."""
     async with cluster.client(HEALER) as graph:
         await graph.heard_from_all(CONNECT_SECONDS)
+        graphs = [*(host.graph for host in cluster.inner.values() if host.graph is not None), graph]
+        mirrors = [mirror for each in graphs for mirror in each.find(Afr)]
         for _ in range(HEAL_ROUNDS_MAX):
             before = history.split
-            history.heal_left, history.split = await _heal(graph)
+            history.heal_left, history.split = await _heal(mirrors)
             if not history.heal_left and history.split == before:  # nothing is split, or what waits for a person
                 break
             await anyio.sleep(HEAL_PAUSE_SECONDS)
@@ -125,11 +127,11 @@ async def _heal_and_read(cluster: Cluster, history: History) -> None:
                 await worker.make(Step(0.0, Do.READ, name, block))
 
 
-async def _heal(graph: Graph) -> tuple[str, dict[str, frozenset[Gfid]]]:
+async def _heal(mirrors: Sequence[Afr]) -> tuple[str, dict[str, frozenset[Gfid]]]:
     """Why something could not be healed now, or ""; and by afr, the objects in split-brain and those that wait for
     them."""
     left, split = [], {}
-    for node in graph.find(Afr):
+    for node in mirrors:
         with anyio.move_on_after(GIVE_UP_SECONDS) as limit:
             try:
                 await node.crawler.rest()

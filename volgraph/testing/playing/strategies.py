@@ -27,7 +27,7 @@ from volgraph.translators.storage.memory import Keep
 
 from .scene import CLIENTS, OF_CONNECTIONS, OF_DISKS, OPERATIONS, disks_of
 from .tree import Tree, afr, brick, unify
-from .workload import BETWEEN, BLOCKS, CRASHES, NAMES, Do, Fault, Go, Step
+from .workload import BETWEEN, BLOCKS, CRASHES, DELAYS, NAMES, Do, Fault, Go, Step
 
 if TYPE_CHECKING:
     from hypothesis.strategies import SearchStrategy
@@ -125,8 +125,8 @@ def faults(tree: Tree, clients: int = 3, count_max: int = 5) -> SearchStrategy[l
         st.builds(
             _fault,
             st.floats(0.0, SECONDS).map(lambda when: round(when, 3)),
-            st.sampled_from(Go),
-            st.sampled_from(sorted(tree.bricks())).flatmap(crashing),
+            st.sampled_from([what for what in Go if what not in DELAYS]),
+            st.sampled_from(sorted(tree.servers())).flatmap(crashing),
             st.integers(0, clients - 1),
             st.sampled_from((-1e8, -1.0, 1.0, 1e8)),
             st.integers(2, 12),

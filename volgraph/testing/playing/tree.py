@@ -2,6 +2,9 @@
 
 afr("mirror", brick("a"), unify("pool", brick("b"), brick("c"), namespace=brick("n")))
 node(Cached, afr("mirror", brick("a"), brick("b")), size=100)
+afr("top", served(afr("site", brick("a"), brick("b"))), brick("c"))
+
+Every brick has a server of its own. Any other node runs in the same process as its parent, unless it is `served`.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ BRICK, AFR, UNIFY = "storage/memory", "cluster/afr", "cluster/unify"
 class Tree:
     """One node. `quorum` is an afr's quorum-type, `strict` its strict-reads, `laggard_timeout` and `replicate` its
     options of those names; `namespace` a unify's; `make` the class of a translator of your own,
-    `options` what it is made with."""
+    `options` what it is made with. A `served` node runs in a server of its own, on a host of the same name."""
 
     name: str
     type: str = BRICK
@@ -34,13 +37,25 @@ class Tree:
     replicate: str = ""
     make: Callable[..., Translator] | None = None
     options: tuple[tuple[str, Any], ...] = ()
+    served: bool = False
+
+    def nodes(self) -> Iterator[Tree]:
+        """This node and all nodes below it, children first."""
+        for below in (*self.children, *filter(None, (self.namespace,))):
+            yield from below.nodes()
+        yield self
+
+    def servers(self) -> dict[str, Tree]:
+        """The nodes that have a server of their own, by name, children first: the bricks and the served nodes."""
+        return {each.name: each for each in self.nodes() if each.served or each.type == BRICK}
+
+    def server_above(self, name: str) -> str | None:
+        """The name of the server that connects to the server `name`. None if the clients connect to it."""
+        return next((above for above, top in self.servers().items() if above != name and name in top.servers()), None)
 
     def bricks(self) -> Iterator[str]:
         """The names of all bricks, from left to right."""
-        if self.type == BRICK:
-            yield self.name
-        for below in (*self.children, *filter(None, (self.namespace,))):
-            yield from below.bricks()
+        return (each.name for each in self.nodes() if each.type == BRICK)
 
     def mirrored(self) -> Iterator[str]:
         """The names of the bricks that are copies themselves: children of an afr."""
@@ -67,7 +82,7 @@ class Tree:
         if self.replicate:
             inside += f"; copies {self.replicate}"
         strict = "strict " if self.strict else ""
-        return f"{strict}{self.type.rpartition('/')[2]} {self.name}({inside})"
+        return f"{'served ' if self.served else ''}{strict}{self.type.rpartition('/')[2]} {self.name}({inside})"
 
 
 def brick(name: str) -> Tree:
@@ -94,9 +109,14 @@ def node(make: type[Translator], *children: Tree, name: str = "", **options: Any
     return Tree(name or make.__name__.lower(), make.__name__, children, make=make, options=tuple(options.items()))
 
 
+def served(tree: Tree) -> Tree:
+    """The same node behind a protocol/server, which makes it an inner node of a tiered tree."""
+    return attrs.evolve(tree, served=tree.type != BRICK)
+
+
 def build(tree: Tree, leaf: Callable[[str], Translator]) -> Translator:
-    """The translators of a tree. `leaf` makes the translator for the brick of a name."""
-    if tree.type == BRICK:
+    """The translators of one process. `leaf` makes the translator for the brick or served node of a name."""
+    if tree.type == BRICK or tree.served:
         return leaf(tree.name)
     children = [build(child, leaf) for child in tree.children]
     if tree.make is not None:

@@ -53,8 +53,11 @@ Workload = Sequence[Sequence[Step]]
 
 
 class Go(Enum):
-    """The kinds of faults. Faults `BETWEEN` hosts concern a client and a brick, `CLIENT_KILL` a client, all others a
-    brick."""
+    """The kinds of faults. `CLIENT_KILL` concerns a client, and all others a server: a brick or a served node.
+
+    Faults `BETWEEN` hosts concern the link from a server to the server above it or, if there is none, to a client.
+    Faults `OF_DISKS` have no effect on a served node.
+    """
 
     CUT = "cut"
     PARTITION = "partition"
@@ -68,6 +71,12 @@ class Go(Enum):
     CURED = "cured disk"
     SKEW = "skew"
     CLIENT_KILL = "kill client"
+    LATENCY = "latency"
+    """From now on, the link takes `seconds` longer in each direction."""
+    LATE_REPLIES = "late replies"
+    """For `seconds`, the server executes requests on time, but its replies arrive `seconds` late."""
+    FREEZE = "freeze"
+    """For `seconds`, the server neither reads nor sends. It then executes the requests that have queued up."""
 
 
 @attrs.frozen
@@ -76,7 +85,7 @@ class Fault:
 
     `keep` tells which unsynced changes a killed brick keeps: less than all if the power went too. Of a sick disk every
     `every`-th call fails with the errno `code`; with 0, writes are short. `seconds` is the skew of a brick's wall
-    clock, or how long a killed client stays away."""
+    clock, how long a killed client stays offline, or the length of a delay. `brick` may also name a served node."""
 
     when: float
     what: Go
@@ -98,6 +107,8 @@ class Fault:
             about = f" by {self.seconds:.0f} s"
         elif self.what is Go.CLIENT_KILL:
             whom, about = f"client-{self.client}", f" for {self.seconds:.3f} s"
+        elif self.what in DELAYS:
+            about = f" ({self.seconds:g} s)"
         elif self.loses_power:
             about = f" keeping {self.keep}"
         elif self.what is Go.SICK:
@@ -105,7 +116,11 @@ class Fault:
         return f"at {self.when:.3f} s {self.what.value} {whom}{about}"
 
 
-BETWEEN = frozenset((Go.CUT, Go.PARTITION, Go.BLACK_HOLE, Go.MEND))
+BETWEEN = frozenset((Go.CUT, Go.PARTITION, Go.BLACK_HOLE, Go.MEND, Go.LATENCY, Go.LATE_REPLIES))
+OF_DISKS = frozenset((Go.FULL, Go.ROOM, Go.SICK, Go.CURED))
+DELAYS = frozenset((Go.LATENCY, Go.LATE_REPLIES, Go.FREEZE))
+LATENCIES = (0.0, 0.001, 0.005, 0.03)
+"""Seconds in one direction, from a rack to a distant site."""
 UNDONE_BY = {Go.PARTITION: Go.MEND, Go.KILL: Go.RESTART, Go.FULL: Go.ROOM, Go.SICK: Go.CURED}
 BREAKING = (Go.CUT, Go.PARTITION, Go.BLACK_HOLE, Go.KILL, Go.KILL, Go.FULL, Go.SICK, Go.SKEW, Go.CLIENT_KILL)
 CRASHES: tuple[Keep, ...] = get_args(Keep)
@@ -132,19 +147,40 @@ def draw_faults(seed: int, tree: Tree, clients: int = 2, count: int = 6, seconds
     """Faults over `seconds` of virtual time. A fault that needs mending is mended before the next fault begins. Only
     bricks with a copy lose their power: on others the unsynced changes would simply be lost."""
     rng = random.Random(f"{seed}/faults")
-    bricks, mirrored = sorted(tree.bricks()), set(tree.mirrored())
+    servers, bricks, mirrored = sorted(tree.servers()), set(tree.bricks()), set(tree.mirrored())
     found: list[Fault] = []
     when = 0.0
     for _ in range(count):
         when += rng.expovariate(count / seconds)
-        brick = rng.choice(bricks)
+        brick = rng.choice(servers)
         crashes = CRASHES if brick in mirrored else CRASHES[:1]
         fault = draw_fault(rng, round(when, 3), brick, rng.randrange(clients), crashes)
+        if fault.what in OF_DISKS and brick not in bricks:
+            fault = Fault(fault.when, Go.KILL, brick)
         found.append(fault)
         undo = UNDONE_BY.get(fault.what)
         if undo is not None:
             when += rng.expovariate(count / seconds)
             found.append(Fault(round(when, 3), undo, fault.brick, fault.client))
+    return found
+
+
+def draw_delays(seed: int, tree: Tree, clients: int = 2, count: int = 4, seconds: float = 60.0) -> list[Fault]:
+    """A latency for every link, and `count` frozen servers or late replies of 0.5 to 5 seconds each.
+
+    Add the result to that of `draw_faults`, or use it alone.
+    """
+    rng = random.Random(f"{seed}/delays")
+    servers = sorted(tree.servers())
+    found = [
+        Fault(0.0, Go.LATENCY, name, client, rng.choice(LATENCIES))
+        for name in servers
+        for client in range(1 if tree.server_above(name) else clients)
+    ]
+    for when in sorted(round(rng.uniform(0, seconds), 3) for _ in range(count)):
+        what = rng.choice((Go.FREEZE, Go.LATE_REPLIES))
+        client = rng.randrange(clients) if what in BETWEEN else 0
+        found.append(Fault(when, what, rng.choice(servers), client, round(rng.uniform(0.5, 5), 3)))
     return found
 
 
