@@ -19,3 +19,7 @@ the file, or a power loss may have dropped its latest stamp."""
 OUT_OF_BAND = "out-of-band"
 """A `Call.client` that starts with this bypasses the mirrors of the graph, so its changes count as edits. Tests use it
 to edit a brick below a running mirror, and a server for a client that attaches to a node below one."""
+
+BYPASS_KEY = "volgraph.bypass"
+"""In the xdata of a change, with any value: an inner mirror makes it without the mirror above, which therefore has not
+journaled it. The brick treats it as an edit, and does not stamp a drifted file that the inner mirror has verified."""

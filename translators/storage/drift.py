@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from volgraph.graph import Call, Gfid
-from volgraph.graph.drift import CHANGED, OUT_OF_BAND, UNCHANGED
+from volgraph.graph.drift import BYPASS_KEY, CHANGED, OUT_OF_BAND, UNCHANGED
 
 from .heal_index import AFR_PREFIX
 
@@ -79,6 +79,10 @@ class MirrorClients:
             if len(self._disconnected) > DISCONNECTED_MAX:
                 del self._disconnected[next(iter(self._disconnected))]
 
+    def made(self, call: Call) -> bool:
+        """Return whether a change comes from a mirror, and has bypassed none above it."""
+        return call.client in self and not (call.xdata and BYPASS_KEY in call.xdata)
+
     def __contains__(self, client: str) -> bool:
         if client in self._connected or client in self._disconnected:
             return True
@@ -136,7 +140,7 @@ class Stamps(ABC, Generic[F, S]):
         is_stamped = self.begin_write(call, gfid, file)
         try:
             yield
-            is_stamped = is_stamped or (empties and call.client in self._mirrors)
+            is_stamped = is_stamped or (empties and self._mirrors.made(call))
         finally:
             if is_stamped:
                 self.end_write(gfid, file)
@@ -169,7 +173,7 @@ class Stamps(ABC, Generic[F, S]):
 
     def accept(self, call: Call, gfid: Gfid, state: S) -> None:
         """Stamp a file that a mirror has just created, or has found equal on all replicas."""
-        if call.client in self._mirrors:
+        if self._mirrors.made(call) or (call.client in self._mirrors and self.drift(gfid, state) != CHANGED):
             self.put(gfid, state, may_stay_open=True)
 
     def put(self, gfid: Gfid, state: S, *, may_stay_open: bool = False) -> None:
@@ -197,7 +201,7 @@ class Stamps(ABC, Generic[F, S]):
 
     def _is_from_mirror(self, call: Call, gfid: Gfid, file: F) -> bool:
         """Classify a change. If it is not a mirror's, make sure that no open or pending stamp will cover it."""
-        if call.client in self._mirrors:
+        if self._mirrors.made(call):
             return True
         if self._open_stamps or self._in_background:
             self.seal(gfid, file)

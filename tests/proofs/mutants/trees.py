@@ -14,7 +14,7 @@ from tests.translators.cluster import test_afr_trees as trees
 from volgraph.graph import Fd, Outcome, Translator
 from volgraph.translators.cluster.afr import afr, on_record, verdict
 from volgraph.translators.cluster.afr.assembly import Assembly
-from volgraph.translators.cluster.afr.changes import counters, names
+from volgraph.translators.cluster.afr.changes import counters, names, transaction
 from volgraph.translators.cluster.afr.healing import contents, power_loss
 from volgraph.translators.cluster.afr.reads import lookup
 from volgraph.translators.cluster.afr.reads.indices import JoinedIndices
@@ -147,5 +147,13 @@ TREES = (
         "a split-brain below loses the generation numbers of the mirror above",
         replacing(contents, "keep_keys_from_above", do_nothing),
         by_test("I07", trees.test_a_pair_whose_replicas_were_each_used_alone_does_not_look_restored, True, 0),
+    ),
+    Mutant(
+        "L78",
+        "a write that bypasses the mirror above is stamped",
+        replacing(transaction, "BYPASS_KEY", "volgraph.ignored"),
+        by_test(
+            "I06", stamps.test_a_write_to_an_inner_mirror_that_bypasses_the_outer_one_is_an_edit, "its server", False
+        ),
     ),
 )

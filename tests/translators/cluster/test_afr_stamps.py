@@ -136,6 +136,25 @@ def test_an_edit_on_an_offline_replica_survives_the_removal():
     run(main, seed=1)
 
 
+@pytest.mark.parametrize("verify", [False, True])
+@pytest.mark.parametrize("through", ["its server", "another instance"])
+def test_a_write_to_an_inner_mirror_that_bypasses_the_outer_one_is_an_edit(through, verify):
+    async def main():
+        async with served_tree(2) as tree:
+            await put(tree.vol, "/log", "w", b"text")
+            async with tree.offline("n0"):
+                await tree.vol.unlink("/log")
+                site = tree.client("n0") if through == "its server" else Afr("n0", [*map(tree.client, ("n00", "n01"))])
+                async with volgraph.open(site, wait=60, seams=simulated(2, "local user", tree.network)) as local:
+                    await put(local, "/log", "a", b", edited")
+                await anyio.sleep(10)
+                await tree.nodes["n0"].heal(full=verify)
+            assert (await tree.vol.heal()).clean
+            assert await contents(tree.vol) == {"log": b"text, edited"}
+
+    run(main, seed=1)
+
+
 def test_a_stamped_write_that_is_newer_than_its_accuser_is_kept():
     """Brick b is as a rollback leaves it: it blames a for an old change, and lacks a later write."""
 

@@ -121,8 +121,11 @@ class Afr(Assembly):
         return await lookup_along(self, call, way)
 
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
-        if call.xdata and SETTLE_KEY in call.xdata:
-            return await lookup_settled(self, call, loc)
+        if call.xdata:
+            self.mirrors_above.observe(call, call.xdata)
+            self.is_inner = self.is_inner or call.client in self.mirrors_above
+            if SETTLE_KEY in call.xdata:
+                return await lookup_settled(self, call, loc)
         return await lookup(self, call, loc)
 
     async def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Made:

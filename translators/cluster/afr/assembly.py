@@ -285,6 +285,7 @@ class Assembly(ReplicaSet):
     # --- callers that go away ----------------------------------------------------------------------------------------
 
     def disconnect(self, client: str) -> None:
+        self.mirrors_above.disconnect(client)
         self.caller_locks.waiters.gone(client)
         self.application_locks.disconnected(client)
         super().disconnect(client)

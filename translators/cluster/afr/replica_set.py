@@ -12,6 +12,7 @@ import attrs
 from volgraph.graph import Gfid, ReplyFuture, State, Translator, children_first
 from volgraph.graph.chains import Chaining
 from volgraph.graph.graph import own_nodes, reached_only_through
+from volgraph.translators.storage.drift import MirrorClients
 
 from .changelog import Counters
 from .children.behind import Behind
@@ -89,6 +90,10 @@ class ReplicaSet(AfrSettings):
     filling: FillingCopies = attrs.field(init=False, repr=False)
     changed: Callable[[], None] = attrs.field(init=False, repr=False)
     """Must be called after each change, as a milestone is due then."""
+    mirrors_above: MirrorClients = attrs.field(init=False, factory=MirrorClients, repr=False)
+    """The callers that are mirrors."""
+    is_inner: bool = attrs.field(init=False, default=False, repr=False)
+    """A mirror has called this one, or the roots have its id. It may be behind a server, and offline."""
     finishing: set[ReplyFuture[None]] = attrs.field(init=False, factory=set, repr=False)
     """Work that goes on without a caller, such as changes whose callers were cancelled. Each future is settled at the
     end of its work."""

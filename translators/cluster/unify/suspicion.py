@@ -21,7 +21,7 @@ async def shown(members: Members, call: Call, entry: LookedUp) -> LookedUp:
     do without this round of calls, as only an afr reads the key."""
     if entry.iatt.gfid != ROOT_GFID or call.pid >= 0 or SUSPECT_KEY in (entry.xdata or {}):
         return entry
-    outcomes = await members.ask_children(Translator.lookup, members.own_call(), ROOT_LOC)
+    outcomes = await members.ask_children(Translator.lookup, call, ROOT_LOC)
     if not any(SUSPECT_KEY in (outcome.value.xdata or {}) for outcome in outcomes if outcome.value is not None):
         return entry
     return LookedUp(entry.iatt, entry.postparent, {**(entry.xdata or {}), SUSPECT_KEY: 1})

@@ -34,6 +34,7 @@ from functools import partial
 from typing import Any
 
 from volgraph.graph import Answers, Call, Fd, Gfid, Loc, Outcome, Translator, XattropKind, Xdata, fail, outcome_unknown
+from volgraph.graph.drift import BYPASS_KEY
 from volgraph.graph.errors import CopiesDiffer
 from volgraph.graph.lazy_attrs import define, field
 from volgraph.graph.missed import MISSED_KEY, Missed, pack
@@ -191,6 +192,8 @@ class Transaction:
     def owned(self, call: Call, asks: Xdata | None = None) -> Call:
         """The same call with this transaction as lock owner, and with the questions `asks`. The last result is kept,
         because most changes of a file come from one caller."""
+        if self.afr.is_inner and self.kind is not Kind.ENTRY and call.client not in self.afr.mirrors_above:
+            asks = {**(asks or {}), BYPASS_KEY: 1}
         if asks:
             return call.owned_by(self.call.lk_owner, {**call.xdata, **asks} if call.xdata else asks)
         if call is not self._last_call:

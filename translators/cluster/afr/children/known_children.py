@@ -44,7 +44,7 @@ from volgraph.graph.keys import SUSPECT_KEY
 from volgraph.translators.cluster.synced_root import INTERNAL_PID, NEVER_SYNCED, REFUSALS
 from volgraph.translators.storage.heal_index import COUNT_KEY, COUNT_VALUE
 
-from ..changelog import Keys, milestone_keys
+from ..changelog import Field, Keys, milestone_keys, parse_key
 from ..replica_set import ReplicaSet
 from .filling import Filling
 from .identities import (
@@ -133,6 +133,8 @@ class KnownChildren:
         self._keys_of_spec = afr.copies.keys.pending
         self._copies_on_root: dict[int, object] = {}
         """The list of all copies' keys, as it stands on each child's root."""
+        self._other_ids: dict[int, set[bytes]] = {}
+        """By child, the identities of other mirrors on its root."""
         self._unchecked = False
         """A child cannot store its identity, so no child is checked."""
         self.began_new = False
@@ -293,7 +295,7 @@ class KnownChildren:
         keys = self._afr.copies.keys
         identity_size = ID_BYTES * (len(self._afr.children) + 1)
         asked: dict[str, Any] = {self.key: identity_size, keys.copies: 1, keys.filling: 1, COUNT_KEY: COUNT_VALUE}
-        asked |= {keys.replaced: ID_BYTES * KEPT_MAX, **self._milestones.asked}
+        asked |= {keys.replaced: ID_BYTES * KEPT_MAX, **self._milestones.asked, "list-xattr": 1}
         if child in self._afr.choice.shared:
             asked[VOLUME_ID_KEY] = ID_BYTES
         call = Call(pid=INTERNAL_PID, xdata=asked)
@@ -371,6 +373,7 @@ class KnownChildren:
         """Take over a child's answer, and decide again if it says anything new."""
         self.heard.add(child)
         self.blaming[child] = bool(xdata.get(COUNT_KEY))
+        self._learn_mirrors_above(child, xdata)
         if isinstance(volume_id := xdata.get(VOLUME_ID_KEY), bytes) and len(volume_id) == ID_BYTES:
             self._volume_ids[child] = volume_id
         news = self._afr.suspects.learn(child, bool(xdata.get(SUSPECT_KEY)))
@@ -386,6 +389,14 @@ class KnownChildren:
             self._decide(better=True)
         elif self.settled:
             self._afr.graph.node_changed()
+
+    def _learn_mirrors_above(self, child: int, xdata: Xdata) -> None:
+        """A mirror above has one id for this whole afr. An earlier mirror of the same bricks had one for each."""
+        afr = self._afr
+        parsed = [(parse_key(key, xdata), value) for key, value in xdata.items() if isinstance(value, bytes)]
+        self._other_ids[child] = {id for key, id in parsed if key and key[1] is Field.IDENTITY and key[0] != afr.name}
+        on_roots = [ids for ids in self._other_ids.values() if ids]  # a new brick has none yet
+        afr.is_inner = bool(afr.mirrors_above or (on_roots and set.intersection(*on_roots)))
 
     @property
     def _owes_identity(self) -> bool:

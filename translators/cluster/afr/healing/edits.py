@@ -22,6 +22,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from volgraph.graph import Acknowledged, Answers, Translator
+from volgraph.graph.drift import BYPASS_KEY
 from volgraph.graph.last_equal import LAST_EQUAL_KEY, REST_NS, CopyState, Equality
 
 from .comparing import checksums, compare_bytes
@@ -50,9 +51,10 @@ async def remember(healing: Healing, states: Mapping[int, CopyState], checksum: 
     if not healing.followed and rows and all(_fits(states[child]) for child in rows):
         return  # this is known already
     now, answers = healing.afr.seams.clock.time_ns(), Answers[Acknowledged]()
+    call = healing.call.with_xdata({BYPASS_KEY: 1}) if healing.afr.is_inner else healing.call
     for child, state in sorted(states.items()):
         values = {LAST_EQUAL_KEY: Equality(state.look, checksum, now, healing.followed).pack()}
-        answers.wind([healing.child(child)], Translator.setxattr, healing.call, healing.loc, values)
+        answers.wind([healing.child(child)], Translator.setxattr, call, healing.loc, values)
     await answers.all()
 
 

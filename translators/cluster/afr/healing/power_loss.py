@@ -33,7 +33,6 @@ from volgraph.graph import (
 )
 from volgraph.graph.keys import SUSPECT_KEY
 from volgraph.translators.cluster.synced_root import synced
-from volgraph.translators.storage.heal_index import ID_SUFFIX
 
 from ..changelog import Kind, Record, about, packed
 from ..children.suspects import UNRECONCILED
@@ -75,7 +74,7 @@ async def after_full_heal(afr: ReplicaSet) -> None:
     suspects.refilled |= suspects.children if all_suspect else suspects.children & suspects.being_refilled
     if suspects.decisive and afr.below_another:
         return
-    if suspects.decisive and suspects.refilled:
+    if suspects.decisive and suspects.refilled and afr.is_inner:
         await _stay_suspect_to_mirror_above(afr)
     for child in sorted(suspects.refilled):
         try:
@@ -85,16 +84,10 @@ async def after_full_heal(afr: ReplicaSet) -> None:
 
 
 async def _stay_suspect_to_mirror_above(afr: ReplicaSet) -> None:
-    """Set `Keys.lost_power` on all roots if they have the id of another mirror, which may use this one over a server.
-
-    If no such mirror exists any more, the key has no effect. Raises the error of a child that cannot store it.
-    """
-    keys, call = afr.copies.keys, afr.copies.own_call()
+    """Set `Keys.lost_power` on all roots. Raises the error of a child that cannot store it."""
     for child in afr.children:
-        root = await child.lookup(call.with_xdata({"list-xattr": 1}), ROOT_LOC)
-        if any(name.endswith(ID_SUFFIX) for name in own_xattrs(keys, root.xdata or {})):
-            await child.setxattr(call, ROOT_LOC, {keys.lost_power: b"1"})
-            await synced(child)
+        await child.setxattr(afr.copies.own_call(), ROOT_LOC, {afr.copies.keys.lost_power: b"1"})
+        await synced(child)
 
 
 async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
