@@ -12,9 +12,10 @@ from unittest import mock
 
 import anyio
 
-from tests.proofs.mutants.hunts import Mutant, by_scenario, must, refused
+from tests.proofs.mutants.hunts import Mutant, by_scenario, must, refused, without_stamps
 from tests.proofs.mutants.stage import Person, stage
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc
+from volgraph.graph.drift import OUT_OF_BAND
 from volgraph.testing.sweeping.fated import Fate, FateKind
 from volgraph.testing.time.seams import simulated
 from volgraph.translators.cluster.afr import Afr
@@ -260,12 +261,15 @@ async def a_file_of_which_one_copy_is_shorter() -> None:
 
 @asynccontextmanager
 async def opened(
-    stores: Sequence[MemoryStore], children: Collection[int] = (0, 1), names: Sequence[str] = ("b0", "b1")
+    stores: Sequence[MemoryStore],
+    children: Collection[int] = (0, 1),
+    names: Sequence[str] = ("b0", "b1"),
+    seed: int = 0,
 ) -> AsyncIterator[Afr]:
     """A mirror of some of these disks."""
     bricks = [Memory(names[child], store=stores[child]) for child in children]
     afr = Afr("mirror", bricks, quorum_type="none", self_heal_daemon=False)
-    async with Graph(afr, simulated(0)) as graph:
+    async with Graph(afr, simulated(seed)) as graph:
         await graph.heard_from_all(30)
         yield afr
 
@@ -372,7 +376,7 @@ async def an_edit_on_a_disk_that_is_restored() -> None:
     async with opened([stores[0], backup]) as afr:
         await afr.seams.clock.sleep(2)
         (_, brick) = afr.children
-        await brick.writev(Call(), Fd(gfid, os.O_RDWR), BY_HAND, 0)
+        await brick.writev(Call(client=OUT_OF_BAND), Fd(gfid, os.O_RDWR), BY_HAND, 0)
         await afr.seams.clock.sleep(2)
         await afr.writev(Call(), Fd(gfid, os.O_RDWR), b"today's", 0)
         await afr.accept("b1")
@@ -394,12 +398,12 @@ def a_disk_that_is_being_filled_knows_all_names() -> AbstractContextManager[obje
 async def old_files_on_a_disk_that_is_accepted() -> None:
     stores = [MemoryStore() for _ in range(4)]
     for number, text in enumerate((b"today's", BY_HAND)):
-        async with opened(stores[2 * number : 2 * number + 2]) as afr:
+        async with opened(stores[2 * number : 2 * number + 2], seed=number) as afr:  # each with ids of its own
             folder, file = (Gfid(bytes((letter, number)) * 8) for letter in b"df")
             await afr.mkdir(Call(xdata={"gfid-req": folder}), Loc(parent=ROOT_GFID, name=b"d"), 0o755, 0)
             await afr.mknod(Call(xdata={"gfid-req": file}), Loc(parent=folder, name=b"f"), 0o100644, 0, 0)
             await afr.writev(Call(), Fd(file, os.O_RDWR), text, 0)
-    async with opened([stores[0], stores[2]]) as afr:
+    async with opened([stores[0], stores[3]], seed=2) as afr:
         await afr.accept("b1", join=True)
         must((await afr.heal(full=True)).clean, "I05", "nobody can read a file, as an old disk has another one")
 
@@ -457,7 +461,7 @@ BY_HAND_MUTANTS = (
         "L23",
         "a heal that was broken off looks like an edit",
         nobody_says_what_a_heal_has_begun,
-        by_scenario(a_heal_that_is_broken_off),
+        without_stamps(by_scenario(a_heal_that_is_broken_off)),
     ),
     Mutant(
         "L24",

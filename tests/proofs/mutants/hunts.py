@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, NoReturn
+from unittest import mock
 
 import anyio
 import attrs
@@ -17,7 +18,7 @@ from volgraph.testing.sweeping.operations import Operation
 from volgraph.testing.sweeping.sweep import SweepReport, sweep, sweep_heal
 from volgraph.testing.time.loop import run
 from volgraph.testing.time.transcript import SimDeadlock
-from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.afr import Afr, on_record
 
 Hunt = Callable[[], str]
 """Returns what is broken, with the id of the invariant first; "" if nothing is."""
@@ -85,6 +86,16 @@ def by_scenario(play: Callable[[], Coroutine[Any, Any, None]]) -> Hunt:
     """Run a scenario in virtual time. An OSError that the scenario does not catch counts as a bug; `must` checks all
     other rules."""
     return partial(_played, play)
+
+
+def without_stamps(hunt: Hunt) -> Hunt:
+    """Hunt as on bricks of an older release, for a bug whose effect a stamp would hide."""
+
+    def unstamped() -> str:
+        with mock.patch.object(on_record, "stamp_rules_out_edit", return_value=False):
+            return hunt()
+
+    return unstamped
 
 
 def _played(play: Callable[[], Coroutine[Any, Any, None]]) -> str:

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from unittest import mock
 
-from tests.proofs.mutants.hunts import Mutant, by_scenario, must, refused
+from tests.proofs.mutants.hunts import Mutant, by_scenario, must, refused, without_stamps
 from tests.proofs.mutants.stage import Connection, Person, stage
 from volgraph.graph import ROOT_GFID, Acknowledged, Call, Fd, Graph, Loc, LookedUp, Translator
 from volgraph.graph.missed import Stood
@@ -231,7 +231,7 @@ POWER = (
         "L33",
         "what a loss of power has made older is taken for the work of a person",
         what_is_older_than_on_record_is_by_hand,
-        by_scenario(a_file_that_was_removed_while_its_last_bytes_were_lost),
+        without_stamps(by_scenario(a_file_that_was_removed_while_its_last_bytes_were_lost)),
     ),
     Mutant(
         "L16",
