@@ -28,6 +28,7 @@ LATER_FILES = {
     *("test_command_processes", "test_survives", "test_afr_used_apart", "test_afr_hidden_names"),
     *("test_afr_cancellation", "test_afr_half_made_changes", "test_afr_disk_to_disk", "test_afr_plain_changes"),
     *("test_paths_by_hand", "test_no_version_is_lost", "test_read_only_pool_disks", "test_trees_page"),
+    *("test_processes", "test_simulated", "test_served_trees"),
 }
 """The files that take the longest: searches, and tests with many processes."""
 TURN = pytest.StashKey[int]()
