@@ -74,7 +74,7 @@ def test_opening_waits_for_a_volume_that_is_coming_up_at_its_server(backend: str
         return found
 
     ended = run(main, 1, backend)
-    assert 5 < ended.seconds < 6
+    assert 5 < ended.seconds < 6 if comes else ended.seconds == 10  # a volume that is down may still come up
     assert ended.value == "[]" if comes else "brick is down there" in ended.value
 
 
