@@ -98,7 +98,7 @@ class Runner:
                 await self._check(step)
             case Kill(server) | Freeze(server) if siblings(self.tree, server).isdisjoint(self._faults):
                 self._faults[server] = anyio.Event()
-                tasks.start_soon(self._inject, step)
+                await tasks.start(self._inject, step)
             case Restart(server, wait) if server in self._faults:
                 await self._faults[server].wait()
                 await self.servers.restart(server)
@@ -123,7 +123,9 @@ class Runner:
         servers = self.tree.servers()
         return not any(server in servers[each].servers() for each in self._faults.keys() - self._restarted)
 
-    async def _inject(self, fault: Kill | Freeze) -> None:
+    async def _inject(self, fault: Kill | Freeze, task_status: anyio.abc.TaskStatus[None]) -> None:
+        """Inject a fault. Without a delay, it is in effect before the next step begins."""
+        task_status.started()
         if fault.after:
             await anyio.sleep(fault.after)
         self.counts[type(fault).__name__.lower()] += 1
