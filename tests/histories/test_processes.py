@@ -112,7 +112,7 @@ def run_on_processes(tree: Tree, seed: int, rounds: int, directory: Path) -> Cou
             raise error from error.__cause__
 
 
-@pytest.mark.parametrize(("stack", "seed", "rounds"), [("two", 6, 5), ("three", 43, 5), ("tiered", 3, 3)])
+@pytest.mark.parametrize(("stack", "seed", "rounds"), [("two", 6, 5), ("three", 6, 5), ("tiered", 3, 3)])
 def test_history_matches_the_model(stack: str, seed: int, rounds: int, tmp_path: Path) -> None:
     """Each of these plans removes or replaces a file while a frozen server has an append to it queued."""
     counts = run_on_processes(STACKS[stack], seed, rounds, tmp_path)
