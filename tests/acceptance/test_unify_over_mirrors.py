@@ -156,10 +156,15 @@ def test_a_mirror_is_drained_once_its_dead_disk_is_forgotten(run: Run) -> None:
 @pytest.mark.parametrize("command", ["drain home.vol twice", "balance --fewer-copies home.vol"])
 def test_a_file_whose_copies_differ_unseen_stays_on_its_mirror(run: Run, command: str) -> None:
     end = b"." * (64 << 10)  # the first lookup compares so much
-    for disk, data in (("red", b"G#OD"), ("blue", b"GOOD")):
+
+    def put(disk: str, data: bytes) -> None:
         Path(disk, "letter.txt").write_bytes(end + data + end)
         os.utime(Path(disk, "letter.txt"), (10**9, 10**9))
+
+    put("red", b"GOOD")
+    put("blue", b"GOOD")
     assert run("heal", "--adopt", "home.vol")[0] == 0
+    put("red", b"G#OD")  # bit rot
 
     status, told = run(*command.split())
     assert status == 1

@@ -23,8 +23,8 @@ def test_every_operation_is_told_layer_by_layer(capsys: pytest.CaptureFixture[st
 
 
 def test_the_system_calls_are_those_of_one_operation(capsys: pytest.CaptureFixture[str]) -> None:
-    """On each of two bricks a create links the name, and the entry of the heal index."""
+    """On each of two bricks a create links the name and the index entry, and writes the data and two stamps."""
     main(["create", "--files", str(WARM_UP), "--turns", "1"])
 
     calls = capsys.readouterr().out.splitlines()[-1].partition(": ")[2].split(", ")
-    assert {"link 4", "pwrite 2", "open 2", "close 2"} <= set(calls)
+    assert {"link 4", "pwrite 6", "open 2", "close 2"} <= set(calls)

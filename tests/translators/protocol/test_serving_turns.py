@@ -106,7 +106,7 @@ def test_a_call_goes_straight_from_the_socket_to_the_fop(backend: str, monkeypat
     monkeypatch.setattr(Memory, "stat", noted)
     in_a_world(test, backend)
 
-    assert ways == [["received", "_resume", "_answer_some", "_answer", "take", "wind"]]
+    assert ways == [["received", "_resume", "_answer_some", "_answer", "take", "wind", "start"]]
 
 
 def test_a_client_with_many_calls_does_not_keep_others_waiting(backend: str) -> None:
