@@ -250,7 +250,7 @@ def _at_server(client: NodeStatus, served: NodeStatus, spec: SpecWords) -> Itera
     anywhere = [("status",), ("heal",), ("heal", "--verify"), ("heal", "--versions")]
     from_here = {there.command(*words): spec.command(*words) for words in anywhere}
     from_here[_makes_room(there).line] = _makes_room(spec).line
-    has_cluster = any(len(node.children) > 1 for node in with_served(served))
+    has_cluster = any(node.is_mirror or len(node.children) > 1 for node in with_served(served))
 
     def placed(command: NextCommand) -> NextCommand:
         if command.host:
