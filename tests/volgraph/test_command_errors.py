@@ -214,7 +214,8 @@ def test_a_wrong_command_line(command: str, run: Run) -> None:
     for more, said in (
         (("--no-such-option",), "--no-such-option"),
         (("--set", "dir"), "--set dir: write NAME=VALUE"),
-        (("--set", "=x"), "--set =x: write NAME=VALUE"),
+        (("--set", "=x"), "--set =...: write NAME=VALUE"),
+        (("--set", "pw:secret"), "--set pw:...: write NAME=VALUE"),
         (("--plugin", "nowhere:Nothing"), "cannot load nowhere:Nothing"),
         (("--dialect", "2"), "--dialect"),
         (("--bad\nname",), "--bad?name"),

@@ -151,7 +151,7 @@ class Client(Translator):
     remote_port: int | None = option(
         kinds.integer(1, 65535),
         default=None,
-        help="the port of each host that names none; if it is not given, the port map tells it",
+        help="the port of each host that names none; by default the port mapper is asked",
     )
     ping_timeout: float = option(
         kinds.duration(0, 1013),

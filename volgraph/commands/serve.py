@@ -12,6 +12,7 @@ from typing import Any
 import anyio
 
 from volgraph.graph import Graph
+from volgraph.graph.redaction import redacted
 
 from .arguments import Usage, add_command, add_spec_options, spec_options_of
 from .keep import add_keeping_options, keeping
@@ -51,7 +52,7 @@ async def serve(args: argparse.Namespace) -> int:
     if os.path.isfile(args.spec):
         args.spec = os.path.abspath(args.spec)  # commands in the log must work from any directory
         for server in servers:
-            server.spec_words = (args.spec, *_public_options(args))
+            server.spec_words = (args.spec, *redacted(spec_options_of(args)))
     with logging_to_stderr(), anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with keeping(args, graph):
             for warning in unsaid_warnings(graph):  # not before an error that is about something else
@@ -63,12 +64,6 @@ async def serve(args: argparse.Namespace) -> int:
             async for _ in signals:
                 break
     return 0
-
-
-def _public_options(args: argparse.Namespace) -> list[str]:
-    """Return the options that read the spec, without the values of --set: these may be passwords."""
-    hidden = {pair: f"{pair.partition('=')[0]}=VALUE" for pair in args.params}
-    return [hidden.get(word, word) for word in spec_options_of(args)]
 
 
 def _abridged(warning: str) -> str:

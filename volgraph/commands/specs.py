@@ -25,7 +25,8 @@ def params(args: argparse.Namespace) -> dict[str, str]:
     pairs = [text.partition("=") for text in args.params]
     for name, equals, value in pairs:
         if not name or not equals:
-            raise Usage(f"--set {name}{equals}{value}: write NAME=VALUE")
+            shown = re.sub(r"(\W).+", r"\1...", name + equals + value, flags=re.DOTALL)  # the rest may be a password
+            raise Usage(f"--set {shown}: write NAME=VALUE")
     return {name: value for name, _, value in pairs}
 
 

@@ -10,11 +10,14 @@ from unittest import mock
 
 from tests.proofs.mutants.hunts import Hunt, Mutant
 from tests.translators.cluster import test_afr_stamps as stamps
+from tests.translators.cluster import test_afr_tiered_faults as faults
 from tests.translators.cluster import test_afr_trees as trees
 from volgraph.graph import Fd, Outcome, Translator
 from volgraph.translators.cluster.afr import afr, on_record, verdict
 from volgraph.translators.cluster.afr.assembly import Assembly
 from volgraph.translators.cluster.afr.changes import counters, names, transaction
+from volgraph.translators.cluster.afr.children import accepting
+from volgraph.translators.cluster.afr.children.suspects import Suspects
 from volgraph.translators.cluster.afr.healing import contents, power_loss
 from volgraph.translators.cluster.afr.reads import lookup
 from volgraph.translators.cluster.afr.reads.indices import JoinedIndices
@@ -133,7 +136,7 @@ TREES = (
     Mutant(
         "L75",
         "a served mirror forgets its power loss before the mirror above has healed it",
-        replacing(power_loss, "_stay_suspect_to_mirror_above", do_nothing),
+        replacing(Suspects, "report_to_mirror_above", do_nothing),
         by_test("I06", trees.test_what_a_served_mirror_lost_with_its_power_is_healed_from_above, ["n0"]),
     ),
     Mutant(
@@ -155,5 +158,11 @@ TREES = (
         by_test(
             "I06", stamps.test_a_write_to_an_inner_mirror_that_bypasses_the_outer_one_is_an_edit, "its server", False
         ),
+    ),
+    Mutant(
+        "L79",
+        "an inner mirror that gives up its only current replica stays trusted",
+        replacing(accepting, "report_possible_loss", lambda *_, on: do_nothing()),
+        by_test("I06", faults.test_changes_that_only_a_lost_leaf_had_are_restored_from_another_site, "auto", "accept"),
     ),
 )

@@ -157,9 +157,9 @@ class Field(Enum):
     FAREWELLS = f".farewells{ID_SUFFIX}"
     FILLING = f".filling{ID_SUFFIX}"
     HISTORY = f".history{ID_SUFFIX}"
-    LOST_POWER = f".lost-power{ID_SUFFIX}"
     PASSED_WITHOUT = f".without{ID_SUFFIX}"
     REPLACED = f".replaced{ID_SUFFIX}"
+    SUSPECT = f".suspect{ID_SUFFIX}"
     USED = f".used{ID_SUFFIX}"
     VERSIONS = f".versions{ID_SUFFIX}"
     WANTED = f".wanted{ID_SUFFIX}"
@@ -226,8 +226,8 @@ class Keys:
     """On each root: when the copy last took part (see `older_disks`)."""
     wanted: str = ""
     """On each root: for which number of copies all files were healed last (see `number_of_copies`)."""
-    lost_power: str = ""
-    """On each root: a mirror above has yet to heal what this one may have lost with its power (see `suspects`)."""
+    suspect: str = ""
+    """On each root: a mirror above has yet to heal what this one may have lost (see `suspects`)."""
     incomplete: str = ""
     """For the mark of a file of which this copy has only a part."""
     unverified: str = ""
@@ -273,7 +273,7 @@ class Keys:
             farewells=Field.FAREWELLS.key(afr),
             used=Field.USED.key(afr),
             wanted=Field.WANTED.key(afr),
-            lost_power=Field.LOST_POWER.key(afr),
+            suspect=Field.SUSPECT.key(afr),
             incomplete=Field.INCOMPLETE.key(afr),
             unverified=Field.UNVERIFIED.key(afr),
             arbiters=arbiters,
@@ -291,7 +291,7 @@ class Keys:
     @own.default
     def _all_names(self) -> frozenset[str]:
         of_changes = (self.dirty, self.own_dirty, self.incomplete, self.unverified, *self.pending, *self.moved)
-        notes = (self.compared, self.history, self.versions, self.used, self.wanted, self.farewells, self.lost_power)
+        notes = (self.compared, self.history, self.versions, self.used, self.wanted, self.farewells, self.suspect)
         milestones = (*self.milestones, self.passed_without)
         return frozenset((*of_changes, self.identity, self.copies, self.replaced, self.filling, *notes, *milestones))
 

@@ -67,6 +67,8 @@ async def accept(afr: ReplicaSet, known: KnownChildren, name: str, join: bool = 
             if known.checking:
                 await known.filling.begin(child, others, all_owed=True)
             return
+        if any(identity is not None and identity.at(child) != NO_ID for identity in known.identities.values()):
+            await report_possible_loss(afr, others, on={*others, child})
         await _give_up_what_was_there(known, name, others)
         await _take_in(afr, known, child, others)
     for place in (*sorted(others), child):
@@ -146,6 +148,15 @@ async def _write_lists(
         }
         await afr.children[place].setxattr(afr.copies.own_call(), ROOT_LOC, values)
         await synced(afr.children[place])
+
+
+async def report_possible_loss(afr: ReplicaSet, remaining: Collection[int], on: Collection[int]) -> None:
+    """Become suspect to a mirror above if the replicas that are given up had a quorum without the `remaining` ones.
+
+    The journal of what the remaining replicas missed is lost with them, and only the mirror above can restore it.
+    """
+    if afr.is_inner and afr.copies.quorum.met(set(range(len(afr.children))).difference(remaining)):
+        await afr.suspects.report_to_mirror_above(on)
 
 
 async def _give_up_what_was_there(known: KnownChildren, name: str, others: Collection[int]) -> None:

@@ -24,6 +24,7 @@ from ..locks.held import held
 from ..reads.inspecting import ABSENT
 from ..replica_set import ReplicaSet
 from . import farewells
+from .accepting import report_possible_loss
 from .identities import Identity
 from .known_children import KnownChildren
 from .left_out import packed
@@ -64,6 +65,8 @@ async def take_out(
     The errors are those of `require_forgettable`. ENOTCONN also if no other copy is there.
     """
     copy = require_forgettable(afr, known, name)
+    remaining = afr.copies.up or known.unfilled
+    await report_possible_loss(afr, remaining, on=remaining)
     if known.unfilled == frozenset(range(len(afr.copies.names))) - {copy}:
         await known.filling.end(sorted(known.unfilled))
         for child in sorted(known.unfilled):

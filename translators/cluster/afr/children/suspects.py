@@ -9,7 +9,9 @@ A brick says that it is suspect when its root is looked up. An afr with such a c
   copies, and marks what differs.
 - **Suspects may have acknowledged a change without any trusted child.** Then this afr is suspect itself, to an afr
   above it (`decisive`). An afr behind a server cannot know when that one will come. It trusts its bricks once they are
-  equal, and stays suspect to the afr above by a key on their roots (`Keys.lost_power`).
+  equal, and stays suspect to the afr above by a key on their roots (`Keys.suspect`).
+
+The same key is set when an operator gives up a replica that may have acknowledged a change without the remaining ones.
 
 A suspect needs no marks on disk that blame it for everything, as it says itself that it is suspect. Such marks would do
 harm if the trusted copies went away and the suspect went on alone. It would blame them for missing its changes, while
@@ -22,9 +24,10 @@ from collections.abc import Collection, Mapping, Sequence
 
 import attrs
 
-from volgraph.graph import Iatt, Xdata
+from volgraph.graph import ROOT_LOC, Iatt, Xdata
 from volgraph.graph.keys import SUSPECT_KEY
 from volgraph.graph.missed import Stood
+from volgraph.translators.cluster.synced_root import synced
 
 from ..changelog import Kind, added, one_miss
 from ..copies import Copies
@@ -73,10 +76,17 @@ class Suspects:
         trusted = copies.up - self.children
         return bool(self.children) and copies.quorum.met(set(range(len(copies.children))) - trusted)
 
+    async def report_to_mirror_above(self, children: Collection[int]) -> None:
+        """Set `Keys.suspect` on the roots of these children. Raises the error of a child that cannot store it."""
+        copies = self._copies
+        for child in sorted(children):
+            await copies.children[child].setxattr(copies.own_call(), ROOT_LOC, {copies.keys.suspect: b"1"})
+            await synced(copies.children[child])
+
     def shown(self, xdata: Xdata | None) -> Xdata | None:
         """Correct the reply to a lookup of the root, for an afr above. The reply comes from one child, and says only
         whether that child is suspect."""
-        if self.decisive or self._copies.keys.lost_power in (xdata or {}):
+        if self.decisive or self._copies.keys.suspect in (xdata or {}):
             return {**(xdata or {}), SUSPECT_KEY: SUSPECT if self.children <= self.refilled else UNRECONCILED}
         if xdata is None or SUSPECT_KEY not in xdata:
             return xdata

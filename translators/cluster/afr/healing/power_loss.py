@@ -32,7 +32,6 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph.keys import SUSPECT_KEY
-from volgraph.translators.cluster.synced_root import synced
 
 from ..changelog import Kind, Record, about, packed
 from ..children.suspects import UNRECONCILED
@@ -75,19 +74,12 @@ async def after_full_heal(afr: ReplicaSet) -> None:
     if suspects.decisive and afr.below_another:
         return
     if suspects.decisive and suspects.refilled and afr.is_inner:
-        await _stay_suspect_to_mirror_above(afr)
+        await suspects.report_to_mirror_above(copies.up)
     for child in sorted(suspects.refilled):
         try:
             await _trust(afr, child)
         except OSError as error:
             log.warning("%s: %s stays suspect: %s", afr.name, copies.children[child].name, error)
-
-
-async def _stay_suspect_to_mirror_above(afr: ReplicaSet) -> None:
-    """Set `Keys.lost_power` on all roots. Raises the error of a child that cannot store it."""
-    for child in afr.children:
-        await child.setxattr(afr.copies.own_call(), ROOT_LOC, {afr.copies.keys.lost_power: b"1"})
-        await synced(child)
 
 
 async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
@@ -105,7 +97,7 @@ async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, b
         raise fail(errno.EIO, f"{afr.name}: some of what was lost is not healed yet")
     for child in sorted(suspects.children):
         await _trust(afr, child)
-    for outcome in await afr.laggards.fan_out(Translator.removexattr, call, ROOT_LOC, afr.copies.keys.lost_power):
+    for outcome in await afr.laggards.fan_out(Translator.removexattr, call, ROOT_LOC, afr.copies.keys.suspect):
         if outcome.error is not None and outcome.errno != errno.ENODATA:
             raise outcome.error
     return Acknowledged()

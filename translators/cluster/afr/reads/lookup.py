@@ -79,7 +79,7 @@ async def lookup(
     if asked and "gfid-req" in asked:
         asked = {key: value for key, value in asked.items() if key != "gfid-req"}
     if call.pid < 0 and loc.gfid == ROOT_GFID:
-        asked = {**(asked or {}), afr.copies.keys.lost_power: 1}
+        asked = {**(asked or {}), afr.copies.keys.suspect: 1}
     outcomes = await look(afr, call, loc, asked, way)
     answer = usual_answer(afr, loc, generation, moment, outcomes, voters)
     if answer is not None:
