@@ -109,6 +109,7 @@ class Server:
     log: Path | None = None
     port: int = 0
     process: anyio.abc.Process | None = None
+    _killed: anyio.abc.Process | None = attrs.field(init=False, default=None)
 
     async def start(self) -> None:
         await self.spawn()
@@ -135,7 +136,9 @@ class Server:
         say(f"   process {self.process.pid}: {line.decode().strip()}")
 
     def kill(self) -> None:
-        if self.process is not None:
+        """Send SIGKILL once. A second one could reap the process before asyncio does, which then logs a warning."""
+        if self.process is not None and self.process is not self._killed:
+            self._killed = self.process
             with suppress(ProcessLookupError):  # it has exited already
                 self.process.kill()
 
