@@ -3,7 +3,6 @@
 import errno
 import io
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -75,11 +74,12 @@ def test_the_fuller_disk_is_not_filled_from_the_emptier_one(full_beside_new: Run
     assert sorted(path.name for path in (tmp_path / "a").glob("?")) == ["1", "2"]
 
 
-def test_an_erase_command_comes_with_a_warning(full_beside_new: Run) -> None:
+def test_the_advice_for_a_foreign_disk_erases_nothing(full_beside_new: Run) -> None:
     _, _, error = full_beside_new("heal", "--accept", "b", "m.vol")
 
-    assert re.search(r"find \S+ -mindepth 1 -delete\. These may be the last copies of its files", error)
-    assert error.index("--join") < error.index("-delete")
+    assert "--join" in error
+    assert "move them off the disk or give b a new directory: they may be the only copies" in error
+    assert "delete" not in error
 
 
 def test_the_right_disk_is_mounted_later(full_beside_new: Run, tmp_path: Path) -> None:

@@ -191,6 +191,20 @@ def test_an_edit_on_an_old_disk_is_kept_though_the_volume_has_changed_the_file_l
     }
 
 
+def test_a_file_that_is_restored_after_its_handle_is_not_an_edit(a: Path, b: Path) -> None:
+    synced(a, b, changed=b"old")
+    backup = saved(b)
+    time.sleep(1.1)
+    synced(a, b, changed=b"today's")
+    restored(backup, b)
+    time.sleep(0.02)  # a clock tick
+    (b / "changed").chmod((b / "changed").stat().st_mode)  # as if cp had linked it last
+    (b / "added").write_bytes(b"modifies the directory")
+    with mirror(a, b) as vol:
+        assert vol.heal(accept="b").clean
+    assert common(a, b) == {"added": b"modifies the directory", "changed": b"today's"}
+
+
 def test_an_edit_with_an_old_time_is_kept_from_a_disk_that_was_not_copied(a: Path, b: Path) -> None:
     """`cp -p` writes into the file, and gives it the time of the other one."""
     synced(a, b, x=b"old", y=b"old")

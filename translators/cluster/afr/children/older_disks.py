@@ -113,18 +113,22 @@ async def _touched(afr: ReplicaSet, child: int, used_ns: int) -> Collection[Gfid
                 later.append(iatt)
             elif is_modified:
                 in_modified.append(iatt)
+    found = {iatt.gfid for iatt in later if iatt.ctime_ns > await _handle_time(afr, child, iatt)}
     for iatt in sorted(in_modified, key=lambda iatt: iatt.ctime_ns):
-        if iatt.ctime_ns > restored_ns + CLOCKS_DIFFER_NS:
-            later.append(iatt)
+        earlier_ns = iatt.ctime_ns - CLOCKS_DIFFER_NS
+        if earlier_ns > restored_ns and earlier_ns > await _handle_time(afr, child, iatt):
+            found.add(iatt.gfid)
         else:  # a restore goes from one file to the next without a pause
             restored_ns = max(restored_ns, iatt.ctime_ns)
-    found = set[Gfid]()
-    for iatt in later:
-        with suppress(OSError):  # the brick has no handles
-            answer = await node.getxattr(call, Loc(iatt.gfid), HANDLE_TIME_KEY)
-            if iatt.ctime_ns > int(answer.values[HANDLE_TIME_KEY]):
-                found.add(iatt.gfid)
     return () if len(found) > max(MANY, files // 2) else found
+
+
+async def _handle_time(afr: ReplicaSet, child: int, file: Iatt) -> int:
+    """Return the ctime of the directory with a file's handle, or the file's own if the brick has no handles."""
+    with suppress(OSError):
+        reply = await afr.children[child].getxattr(afr.copies.own_call(), Loc(file.gfid), HANDLE_TIME_KEY)
+        return int(reply.values[HANDLE_TIME_KEY])
+    return file.ctime_ns
 
 
 async def _root_as_restored(afr: ReplicaSet, child: int) -> Iatt:
