@@ -1,7 +1,7 @@
 """Healing every mirror (cluster/afr) of a graph.
 
 `rounds` heals, and `subtrees` asks servers to heal the mirrors behind them.
-`decisions` carries out what a person has decided. `reports` says what is still to be healed, with the
+`decisions` carries out an operator's decisions. `reports` says what is still to be healed, with the
 versions of each conflict from `conflicts`. `copies` reads each copy by itself. `came_back` lists what an old disk
 brings back. `mirrored_pools` makes way for files that a pool has lost. `ejecting` lets go of a disk.
 `distributed` looks at what the mirrors below a distribute cannot know.

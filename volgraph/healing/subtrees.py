@@ -6,7 +6,7 @@ pass, so the number of heals of a mirror does not grow with its depth.
 
 The request is a `getxattr` of `HEAL_KEY` on the root, with a `Request` in its xdata. A heal can take hours, so the
 server runs it as a job and replies EAGAIN after `POLL_SECONDS`. The client repeats the request until the job is done,
-and then reads the report page by page. A job that nobody polls is cancelled.
+and then reads the report page by page. A job that is no longer polled is cancelled.
 """
 
 from __future__ import annotations
