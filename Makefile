@@ -10,7 +10,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 BIN := .venv/bin
 READY := .venv/ready
-PYTEST = $(BIN)/python -m pytest
+PYTEST = $(BIN)/python -m pytest -q -rfEs -n $(JOBS)
 PIP := python -m pip --disable-pip-version-check
 NEWEST := .venv-newest
 EXTRAS := cli,fast,fsspec,test,programs,dev
@@ -21,10 +21,10 @@ demo: $(READY)
 	@$(BIN)/volgraph demo $(ARGS)
 
 test: $(READY)
-	@HYPOTHESIS_PROFILE=ci $(PYTEST) -q -n $(JOBS) -m "not interop and not soak and not rest" -rs $(ARGS)
+	@HYPOTHESIS_PROFILE=ci $(PYTEST) tests/smoke tests/unit $(ARGS)
 
 test-rest: $(READY)
-	@HYPOTHESIS_PROFILE=ci $(PYTEST) -q -n $(JOBS) -m rest -rs $(ARGS)
+	@HYPOTHESIS_PROFILE=ci $(PYTEST) tests/integration tests/properties $(ARGS)
 
 check: $(READY)
 	@$(BIN)/ruff format --check .
@@ -40,10 +40,11 @@ bench: $(READY)
 
 # The tests of one file share a cluster or a mount, so they stay together.
 interop: $(READY)
-	@HYPOTHESIS_PROFILE=ci $(PYTEST) -q -n $(JOBS) --maxprocesses 8 --dist loadfile -m interop -rs $(ARGS)
+	@HYPOTHESIS_PROFILE=ci $(PYTEST) --maxprocesses 8 --dist loadfile tests/interop $(ARGS)
 
+# The cases marked `soak` in addition to the others, and 50 times as many Hypothesis examples, with new seeds.
 soak: $(READY)
-	@HYPOTHESIS_PROFILE=soak $(PYTEST) -q -n $(JOBS) -m soak -rs -o faulthandler_timeout=3600 $(ARGS)
+	@HYPOTHESIS_PROFILE=soak $(PYTEST) -m '' -o faulthandler_timeout=3600 --ignore tests/interop $(ARGS)
 
 # The tests with the newest releases that pyproject.toml allows. `<` is a pinned version, `>` the newest one.
 newest:

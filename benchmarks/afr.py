@@ -19,9 +19,9 @@ from benchmarks.names import Contender, Turn, in_memory
 from benchmarks.places import FILE_BYTES, PIECE_BYTES, WRITERS, at_random, in_sequence
 from benchmarks.stacks import BLOCK, PIECE, Stack, running
 from benchmarks.tables import Row, Table, at_most
-from tests.interop.gfapi import in_child, require_posix_in_process
-from tests.interop.real_gluster import Missing, require_gluster
-from tests.interop.volfiles import Option, volume
+from tests.support.gluster.gfapi import in_child, require_posix_in_process
+from tests.support.gluster.real_gluster import Missing, require_gluster
+from tests.support.gluster.volfiles import Option, volume
 from volgraph.graph import Seams
 from volgraph.graph.pool import Pool
 from volgraph.translators import Afr, Posix

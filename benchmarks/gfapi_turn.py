@@ -1,4 +1,4 @@
-"""One turn of libgfapi, in the process that `tests.interop.gfapi` makes for it: little is imported here."""
+"""One turn of libgfapi, in the process that `tests.support.gluster.gfapi` makes for it: little is imported here."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from benchmarks.places import BLOCK_BYTES, FILE_BYTES, PIECE_BYTES, WRITERS, at_random, in_sequence
-from tests.interop.gfapi import Gfapi
+from tests.support.gluster.gfapi import Gfapi
 
 WARM_UP_CALLS = 20
 

@@ -14,8 +14,8 @@ import anyio
 import volgraph
 from benchmarks.measure import Scale, Series
 from benchmarks.tables import Row, Table, at_most
-from tests.interop.glusterd import Volume, running_cluster
-from tests.interop.real_gluster import Gluster, Missing, require_fuse
+from tests.support.gluster.glusterd import Volume, running_cluster
+from tests.support.gluster.real_gluster import Gluster, Missing, require_fuse
 
 TURNS = 5
 MAKERS = 16

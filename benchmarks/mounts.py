@@ -16,9 +16,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks.afr import replicate_volfile as without_servers
-from tests.interop.mounts import mounted
-from tests.interop.real_gluster import Gluster
-from tests.interop.volfiles import replicate_volfile
+from tests.support.gluster.mounts import mounted
+from tests.support.gluster.real_gluster import Gluster
+from tests.support.gluster.volfiles import replicate_volfile
 
 TURNS = 2
 BLOCKS = 200

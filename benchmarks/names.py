@@ -20,9 +20,9 @@ from benchmarks import gfapi_turn
 from benchmarks.measure import Scale, Series
 from benchmarks.stacks import BLOCK, Stack, running
 from benchmarks.tables import Row, Table, at_most
-from tests.interop.gfapi import in_child, require_posix_in_process
-from tests.interop.real_gluster import Missing, require_gluster
-from tests.interop.volfiles import volume
+from tests.support.gluster.gfapi import in_child, require_posix_in_process
+from tests.support.gluster.real_gluster import Missing, require_gluster
+from tests.support.gluster.volfiles import volume
 from volgraph.graph import ROOT_GFID, Loc
 from volgraph.graph.disk import Disk
 from volgraph.translators import Posix

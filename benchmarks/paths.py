@@ -21,11 +21,11 @@ from benchmarks.messages import Messages
 from benchmarks.names import in_memory
 from benchmarks.stacks import BLOCK, PIECE
 from benchmarks.tables import Row, Table, at_most
-from tests.interop.gfapi import in_child, require_gfapi, require_posix_in_process
-from tests.interop.glusterd import running_cluster
-from tests.interop.our_server import our_server
-from tests.interop.real_gluster import Gluster, Missing, require_gluster
-from tests.interop.volfiles import replicate_volfile
+from tests.support.gluster.gfapi import in_child, require_gfapi, require_posix_in_process
+from tests.support.gluster.glusterd import running_cluster
+from tests.support.gluster.our_server import our_server
+from tests.support.gluster.real_gluster import Gluster, Missing, require_gluster
+from tests.support.gluster.volfiles import replicate_volfile
 from volgraph.translators import Afr, Client
 
 TURNS = 5

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from benchmarks.mounts import compare
-from tests.interop.mounts import bricks, mounted
-from tests.interop.volfiles import volume
+from tests.support.gluster.mounts import bricks, mounted
+from tests.support.gluster.volfiles import volume
 
 TURNS = 3
 SPEC = bricks("abcd") + volume("pool", "cluster/unify", {"namespace": "d"}, *"abc")

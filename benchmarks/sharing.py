@@ -17,7 +17,7 @@ from benchmarks.measure import Case, Scale, Series, by_turns
 from benchmarks.stacks import BLOCK
 from benchmarks.tables import Row, Table, at_most
 from benchmarks.trees import fill, mirror
-from tests.acceptance.serving import Served
+from tests.support.scenarios.serving import Served
 from volgraph.attaching.taking import owned
 from volgraph.graph import Graph
 from volgraph.translators import Client

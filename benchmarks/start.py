@@ -12,7 +12,7 @@ import attrs
 
 from benchmarks.measure import Case, Scale, by_turns
 from benchmarks.tables import Row, Table, at_most
-from tests.interop.mounts import prepared
+from tests.support.gluster.mounts import prepared
 
 HELP_BOUND, LIST_BOUND = 2.2, 9.0
 

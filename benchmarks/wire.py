@@ -19,10 +19,10 @@ from benchmarks import gfapi_turn
 from benchmarks.measure import Scale, Series, each_timed
 from benchmarks.stacks import BLOCK, running
 from benchmarks.tables import Row, Table, at_most
-from tests.interop.gfapi import in_child, require_gfapi
-from tests.interop.our_server import our_server
-from tests.interop.real_gluster import Gluster, Missing
-from tests.interop.volfiles import client_volume
+from tests.support.gluster.gfapi import in_child, require_gfapi
+from tests.support.gluster.our_server import our_server
+from tests.support.gluster.real_gluster import Gluster, Missing
+from tests.support.gluster.volfiles import client_volume
 from volgraph.translators import Client
 
 BOUND = 1.0

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.interop.real_gluster import Gluster
+from tests.support.gluster.real_gluster import Gluster
 
 
 @pytest.fixture(scope="session", autouse=True)

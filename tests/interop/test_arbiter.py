@@ -10,14 +10,12 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.acceptance.brick_contents import contents, marks, without_links
-from tests.interop.glusterd import Cluster, Volume, running_cluster
-from tests.interop.real_gluster import wait_until
-from tests.interop.test_cluster import HEAL_SECONDS, mounted, unequal
-from tests.interop.trees import fill_a_little, in_child, seen
+from tests.support.gluster.cluster_volumes import HEAL_SECONDS, mounted, unequal
+from tests.support.gluster.glusterd import Cluster, Volume, running_cluster
+from tests.support.gluster.real_gluster import wait_until
+from tests.support.gluster.trees import fill_a_little, in_child, seen
+from tests.support.scenarios.brick_contents import contents, marks, without_links
 from volgraph.command import main
-
-pytestmark = pytest.mark.interop
 
 
 @pytest.fixture(scope="module")

@@ -10,15 +10,23 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.interop.our_server import our_server
-from tests.interop.real_gluster import Brick, Gluster, Mount
-from tests.interop.trees import ROOT as CHECKOUT
-from tests.interop.trees import Tree, all_times, change, child_command, fill, hold_and_remove, in_child, seen, told
-from tests.interop.volfiles import client_volume, volume
+from tests.support.gluster.our_server import our_server
+from tests.support.gluster.real_gluster import Brick, Gluster, Mount
+from tests.support.gluster.trees import ROOT as CHECKOUT
+from tests.support.gluster.trees import (
+    Tree,
+    all_times,
+    change,
+    child_command,
+    fill,
+    hold_and_remove,
+    in_child,
+    seen,
+    told,
+)
+from tests.support.gluster.volfiles import client_volume, volume
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.translators import Client, Posix
-
-pytestmark = pytest.mark.interop
 
 FORMER = "trusted.gfid2path."
 MDATA = "trusted.glusterfs.mdata"

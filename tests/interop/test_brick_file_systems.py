@@ -14,7 +14,7 @@ import pytest
 import volgraph
 from volgraph.translators import Posix
 
-pytestmark = [pytest.mark.interop, pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")]
+pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")]
 
 MIRROR = "type cluster/afr\n option self-heal-daemon off\n subvolumes a b"
 POOL = "type cluster/unify\n option namespace names\n subvolumes a b"

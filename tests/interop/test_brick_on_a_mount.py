@@ -8,12 +8,10 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.interop.real_gluster import Gluster
-from tests.interop.trees import Local, all_paths
-from tests.interop.volfiles import client_volume
+from tests.support.gluster.real_gluster import Gluster
+from tests.support.gluster.trees import Local, all_paths
+from tests.support.gluster.volfiles import client_volume
 from volgraph.translators import Posix
-
-pytestmark = pytest.mark.interop
 
 MODE = ".glusterfs/volgraph.metadata"
 

@@ -5,28 +5,24 @@ import os
 import re
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 import volgraph
-from tests.acceptance.brick_contents import contents, differences, marks, without_links
-from tests.interop.glusterd import Cluster, Volume, running_cluster
-from tests.interop.real_gluster import Gluster, Kept, Mount, wait_until
-from tests.interop.trees import fill_a_little, in_child, seen
-from tests.interop.volfiles import replicate_volfile
+from tests.support.gluster.cluster_volumes import HEAL_SECONDS, mirrored_with_a_directory, mounted, unequal
+from tests.support.gluster.glusterd import Cluster, Volume, running_cluster
+from tests.support.gluster.real_gluster import wait_until
+from tests.support.gluster.trees import fill_a_little, in_child, seen
+from tests.support.gluster.volfiles import replicate_volfile
+from tests.support.paths import ROOT
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.healing.crawl import Crawler
 from volgraph.volspec import parse
-
-pytestmark = pytest.mark.interop
-
-HEAL_SECONDS = 30.0
 
 
 @pytest.fixture(scope="module")
@@ -38,12 +34,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def photos(cluster: Cluster) -> Volume:
     return cluster.volume("photos", "replica", "3", bricks=3)
-
-
-@contextmanager
-def mounted(volume: Volume, kernel_keeps: Kept = "nothing") -> Iterator[Mount]:
-    with Gluster(volume.cluster.folder) as gluster:
-        yield gluster.mount(f"mount-{volume.name}-{time.monotonic_ns()}", volume.volfile, kernel_keeps)
 
 
 def test_each_reads_all_that_the_other_has_written(photos: Volume, tmp_path: Path) -> None:
@@ -134,14 +124,6 @@ def test_a_brick_that_is_killed_in_the_middle_is_healed(cluster: Cluster, healer
         assert vol.read_bytes("/d/3") == b"changed"
 
 
-def unequal(bricks: Sequence[Path]) -> list[str]:
-    """What differs between bricks, and the marks that are left. Not the numbers of links: the real healer keeps what it
-    replaces in a directory of its own until its next round, minutes later."""
-    first, *others = (without_links(contents(brick)) for brick in bricks)
-    found = [line for other in others for line in differences(first, other)]
-    return found + [mark for brick in bricks for mark in marks(brick)]
-
-
 def test_a_heal_finds_what_the_real_healer_has_marked_since_it_began(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -204,7 +186,7 @@ def test_an_open_program_uses_a_brick_that_is_added(cluster: Cluster) -> None:
     wait_until(lambda: {name: (new / name).read_text() for name in filled} == filled, "the new brick is filled")
 
 
-PAGE = Path(__file__).parents[2] / "docs/gluster.md"
+PAGE = ROOT / "docs/gluster.md"
 SECTION = PAGE.read_text().partition("## A GlusterFS volume that you already have\n")[2].partition("\n## ")[0]
 
 
@@ -429,17 +411,6 @@ def test_errors_name_the_next_step(cluster: Cluster, photos: Volume, capsys: pyt
         assert capsys.readouterr().err.count("gluster volume set photos server.allow-insecure on") == 1
     finally:
         photos.set(server_allow_insecure="on")
-
-
-def mirrored_with_a_directory(volume: Volume, folder: Path) -> str:
-    (folder / "local").mkdir()
-    shown = subprocess.run(
-        [sys.executable, "-m", "volgraph", "show", "--format", "vol", volume.url], capture_output=True, text=True
-    )
-    local = "volume local\n  type storage/posix\n  option directory local\nend-volume\n"
-    mirror = f"volume both\n  type cluster/afr\n  subvolumes local {volume.name}-watched\nend-volume\n"
-    (folder / "both.vol").write_text(shown.stdout + local + mirror)
-    return f"{folder}/both.vol"
 
 
 def test_a_mirror_of_a_volume_and_a_local_directory_has_no_false_conflicts(photos: Volume, tmp_path: Path) -> None:

@@ -10,10 +10,8 @@ from typing import Any
 import pytest
 
 import volgraph
-from tests.interop.glusterd import Volume, running_cluster
-from tests.interop.real_gluster import Gluster, Kept, Mount, wait_until
-
-pytestmark = pytest.mark.interop
+from tests.support.gluster.glusterd import Volume, running_cluster
+from tests.support.gluster.real_gluster import Gluster, Kept, Mount, wait_until
 
 MIB = 1 << 20
 BLOCK = 4 * MIB

@@ -8,9 +8,7 @@ from collections.abc import Iterator
 import fsspec
 import pytest
 
-from tests.interop.mounts import Mounted, mounted, volgraph
-
-pytestmark = pytest.mark.interop
+from tests.support.gluster.mounts import Mounted, mounted, volgraph
 
 ITSELF = "Cannot be copied onto or into itself"
 

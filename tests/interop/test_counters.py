@@ -6,8 +6,8 @@ from contextlib import ExitStack
 import attrs
 import pytest
 
-from tests.interop.changelogs import NOTHING, Found, Left, left_on
-from tests.interop.differences import (
+from tests.support.gluster.changelogs import NOTHING, Found, Left, left_on
+from tests.support.gluster.differences import (
     ALL,
     DIFFERENCES,
     OTHER_ANSWERS,
@@ -18,12 +18,12 @@ from tests.interop.differences import (
     page,
     without_mark_of_parts,
 )
-from tests.interop.gfapi import require_gfapi
-from tests.interop.histories import HISTORIES, History
-from tests.interop.mirrors import Mirror, Play, mirror
-from tests.interop.real_gluster import require_gluster
-from tests.interop.sessions import Kind
-from tests.interop.volfiles import Option
+from tests.support.gluster.gfapi import require_gfapi
+from tests.support.gluster.histories import HISTORIES, History
+from tests.support.gluster.mirrors import Mirror, Play, mirror
+from tests.support.gluster.real_gluster import require_gluster
+from tests.support.gluster.sessions import Kind
+from tests.support.gluster.volfiles import Option
 
 PLAYED = [(history, optimistic) for history in HISTORIES for optimistic in history.optimistic]
 
@@ -73,7 +73,6 @@ def played(kind: Kind, history: History, optimistic: bool, where: Mirror) -> Out
     return Outcome(left_on(where.directories, top), play.answers)
 
 
-@pytest.mark.interop
 @pytest.mark.parametrize("case", PLAYED, ids=name_of)
 def test_a_history_leaves_what_it_leaves_with_glusterfs(case: tuple[History, bool], mirror_of: MirrorOf) -> None:
     history, optimistic = case
@@ -138,7 +137,6 @@ def check_all_differ(known: Mapping[str, Difference], differing: Mapping[str, Di
     assert set(known.values()) == set(differing.values())
 
 
-@pytest.mark.interop
 def test_one_count_more_or_a_mark_that_is_listed_nowhere_is_found() -> None:
     """The comparison itself."""
     good = Left({"d": Found("directory", {"1": (1, 0, 1)})}, {"xattrop": {"d"}, "dirty": set()}, {})

@@ -3,13 +3,9 @@
 import subprocess
 from pathlib import Path
 
-import pytest
-
-from tests.interop.glusterd import LOGS
-from tests.interop.mounts import volgraph
-from tests.interop.real_gluster import require_gluster
-
-pytestmark = pytest.mark.interop
+from tests.support.gluster.glusterd import LOGS
+from tests.support.gluster.mounts import volgraph
+from tests.support.gluster.real_gluster import require_gluster
 
 
 def test_the_demo_passes_all_its_checks(tmp_path: Path) -> None:

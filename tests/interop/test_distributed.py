@@ -13,17 +13,15 @@ import anyio
 import pytest
 
 import volgraph
-from tests.interop.glusterd import Cluster, Volume, running_cluster
-from tests.interop.real_gluster import Gluster, Mount, wait_until
-from tests.interop.trees import fill_a_little, in_child, seen
+from tests.support.gluster.glusterd import Cluster, Volume, running_cluster
+from tests.support.gluster.real_gluster import Gluster, Mount, wait_until
+from tests.support.gluster.trees import fill_a_little, in_child, seen
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc
 from volgraph.translators import Distribute
 from volgraph.translators.cluster.distribute.layouts import LAYOUT_KEY
 from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY
 from volgraph.translators.cluster.distribute.names import child_for_new
-
-pytestmark = pytest.mark.interop
 
 
 @pytest.fixture(scope="module")

@@ -12,15 +12,14 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.volgraph.testing import recipes
+from tests.support.gluster.disk_images import mounted
+from tests.support.kit import recipes
 from volgraph.testing.disks.ext4 import Ext4Log
 from volgraph.testing.disks.folder import contents_of_folder, contents_of_image, differences
 from volgraph.testing.disks.losses import losses
 from volgraph.testing.disks.model import ROOT, Born, Image
 from volgraph.testing.disks.stand_ins import standing_in
 from volgraph.testing.disks.watch import Watch
-
-pytestmark = pytest.mark.interop
 
 
 class OnADisk(Watch):
@@ -41,17 +40,6 @@ class OnADisk(Watch):
             self._real["fsync"](self.synced)
             self.synced = None
         subprocess.run(["cp", "--sparse=always", self.image, f"{self.image}.{self.log.calls}"], check=True)
-
-
-@contextmanager
-def mounted(image, folder):
-    done = subprocess.run(["mount", "-o", "loop", image, folder], capture_output=True, text=True)
-    if done.returncode:
-        pytest.skip(f"cannot mount a file system here: {done.stderr.strip()}")
-    try:
-        yield folder
-    finally:
-        subprocess.run(["umount", folder], check=True)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")

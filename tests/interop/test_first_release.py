@@ -8,18 +8,15 @@ import re
 import subprocess
 import sys
 from importlib import import_module
-from pathlib import Path
 
 import pytest
 
 import volgraph
-from tests.interop.our_server import our_server
-from tests.interop.volfiles import volume
-
-pytestmark = pytest.mark.interop
+from tests.support.gluster.our_server import our_server
+from tests.support.gluster.volfiles import volume
+from tests.support.paths import ROOT
 
 RELEASE = "c4fd224"
-ROOT = Path(__file__).parents[2]
 FILES = {"empty": b"", "a b/é.txt": b"text", "a b/deep/long": bytes(range(256)) * 9000}
 
 OFFERED = """

@@ -7,11 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.gfapi import Gfapi, in_child, require_gfapi
-from tests.interop.real_gluster import Gluster
-from tests.interop.volfiles import client_volume, replicate_volfile
-
-pytestmark = pytest.mark.interop
+from tests.support.gluster.gfapi import Gfapi, in_child, require_gfapi
+from tests.support.gluster.real_gluster import Gluster
+from tests.support.gluster.volfiles import client_volume, replicate_volfile
 
 
 @pytest.fixture

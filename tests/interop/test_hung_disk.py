@@ -17,12 +17,12 @@ import attrs
 import pytest
 
 import volgraph
-from tests.interop.real_gluster import Brick, Gluster
-from tests.interop.volfiles import client_volume
+from tests.support.gluster.real_gluster import Brick, Gluster
+from tests.support.gluster.volfiles import client_volume
 from volgraph.graph import State
 from volgraph.translators import Afr, Posix
 
-pytestmark = [pytest.mark.interop, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 
 TIMEOUT = 1.0
 SLACK = 0.2

@@ -10,11 +10,9 @@ import attrs
 import pytest
 
 import volgraph
-from tests.interop.glusterd import Cluster, Volume, running_cluster
-from tests.interop.test_cluster import mirrored_with_a_directory
+from tests.support.gluster.cluster_volumes import mirrored_with_a_directory
+from tests.support.gluster.glusterd import Cluster, Volume, running_cluster
 from volgraph.command import main
-
-pytestmark = pytest.mark.interop
 
 NAMES = [f"{folder}/f{number}" for folder in ("", "/d") for number in range(12)]
 

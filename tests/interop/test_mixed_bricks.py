@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.interop.our_server import our_server
-from tests.interop.real_gluster import Gluster
+from tests.support.gluster.our_server import our_server
+from tests.support.gluster.real_gluster import Gluster
 from volgraph.translators import Afr, Client
 
-pytestmark = [pytest.mark.interop, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 
 
 def copy_on(remote: tuple[int, str], name: str) -> Client:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.mounts import (
+from tests.support.gluster.mounts import (
     MIRROR,
     UNIFY,
     Mounted,
@@ -26,10 +26,8 @@ from tests.interop.mounts import (
     served,
     shell,
 )
-from tests.interop.real_gluster import wait_until
+from tests.support.gluster.real_gluster import wait_until
 from volgraph.translators.storage import acl
-
-pytestmark = pytest.mark.interop
 
 YEAR_1950 = -631152000
 

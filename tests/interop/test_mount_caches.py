@@ -13,9 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.mounts import PATIENCE, STACKS, Mounted, failed, open_to_all, stack_mounted
-
-pytestmark = pytest.mark.interop
+from tests.support.gluster.mounts import PATIENCE, STACKS, Mounted, failed, open_to_all, stack_mounted
 
 MIB = 1 << 20
 USER, OTHER = 65534, 65533

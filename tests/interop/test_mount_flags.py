@@ -9,10 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.mounts import MIRROR, UNIFY, Mounted, failed, mounted, open_to_all, shell
-from tests.interop.volfiles import volume
-
-pytestmark = pytest.mark.interop
+from tests.support.gluster.mounts import MIRROR, UNIFY, Mounted, failed, mounted, open_to_all, shell
+from tests.support.gluster.volfiles import volume
 
 
 def test_repeated_options_accumulate(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ import anyio
 import pytest
 
 import volgraph as volgraph_library
-from tests.interop.mounts import (
+from tests.support.gluster.mounts import (
     NEW,
     PATIENCE,
     VOLGRAPH,
@@ -35,9 +35,8 @@ from tests.interop.mounts import (
     volgraph,
     volume,
 )
-from tests.interop.our_server import our_server
-
-pytestmark = pytest.mark.interop
+from tests.support.gluster.our_server import our_server
+from tests.support.paths import ROOT
 
 
 @pytest.fixture
@@ -247,6 +246,7 @@ def test_a_program_mounts_the_volume_that_it_has_open(folder: Path) -> None:
 
 
 @pytest.mark.anyio
+@pytest.mark.both_loops
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_a_mount_on_the_event_loop_of_a_program(folder: Path) -> None:
     async with volgraph_library.open(folder / "mirror.vol") as volume, volume.mounted(folder / "mnt") as directory:
@@ -390,8 +390,6 @@ def test_it_says_what_an_ordinary_user_lacks(users_folder: Path) -> None:
 
 
 # --- the page and the examples ---------------------------------------------------------------------------------------
-
-ROOT = Path(__file__).parents[2]
 
 
 def test_the_page_does_what_it_says(tmp_path: Path) -> None:

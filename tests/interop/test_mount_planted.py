@@ -13,14 +13,12 @@ from unittest import mock
 import pytest
 
 import volgraph
-from tests.interop.mounts import abort, failed, need_fuse, prepared
+from tests.support.gluster.mounts import abort, failed, need_fuse, prepared
 from volgraph.mounting.device import Device
 from volgraph.mounting.kernel import Request
 from volgraph.mounting.nodes import Nodes
 from volgraph.mounting.outdated import Outdated
 from volgraph.volume_sync import VolumeSync
-
-pytestmark = pytest.mark.interop
 
 SECONDS = 3.0
 WAITS = "import fcntl, sys; file = open(sys.argv[1], 'r+'); print(flush=True); fcntl.lockf(file, fcntl.LOCK_EX)"

@@ -11,11 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.mounts import PATIENCE, STACKS, Mounted, coming_and_going, python, stack_mounted, volgraph
+from tests.support.gluster.mounts import PATIENCE, STACKS, Mounted, coming_and_going, python, stack_mounted, volgraph
+from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.interop
-
-SOURCE = Path(__file__).parents[1]
+SOURCE = ROOT / "tests"
 
 SQLITE = """
 import os, sqlite3, sys

@@ -10,10 +10,8 @@ from pathlib import Path
 import attrs
 import pytest
 
-from tests.interop.mounts import STACKS, Mounted, stack_mounted, volgraph
-from tests.interop.real_gluster import wait_until
-
-pytestmark = pytest.mark.interop
+from tests.support.gluster.mounts import STACKS, Mounted, stack_mounted, volgraph
+from tests.support.gluster.real_gluster import wait_until
 
 STEPS = 4000
 NAMES = ("a", "b", "c", "d/a", "d/b", "d/e/a", "d", "d/e", "f")

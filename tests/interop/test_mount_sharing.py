@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.mounts import (
+from tests.support.gluster.mounts import (
     MIRROR,
     PATIENCE,
     UNIFY,
@@ -30,10 +30,8 @@ from tests.interop.mounts import (
     shell,
     volgraph,
 )
-from tests.interop.real_gluster import Gluster, wait_until
-from tests.interop.volfiles import replicate_volfile
-
-pytestmark = pytest.mark.interop
+from tests.support.gluster.real_gluster import Gluster, wait_until
+from tests.support.gluster.volfiles import replicate_volfile
 
 USER, OTHER = 65534, 65533
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import volgraph
-from tests.interop.real_gluster import Brick, Gluster
+from tests.support.gluster.real_gluster import Brick, Gluster
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
@@ -32,7 +32,7 @@ from volgraph.graph import (
 )
 from volgraph.translators import Client
 
-pytestmark = [pytest.mark.interop, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 
 CALL = Call(pid=77)
 DOMAIN = "mirror"

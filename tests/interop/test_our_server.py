@@ -8,12 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.gfapi import Gfapi, in_child, require_gfapi
-from tests.interop.our_server import OurServer, ToldMount, our_server
-from tests.interop.real_gluster import Gluster, Mount, wait_until
-from tests.interop.volfiles import client_volume, replicate_volfile
-
-pytestmark = pytest.mark.interop
+from tests.support.gluster.gfapi import Gfapi, in_child, require_gfapi
+from tests.support.gluster.our_server import OurServer, ToldMount, our_server
+from tests.support.gluster.real_gluster import Gluster, Mount, wait_until
+from tests.support.gluster.volfiles import client_volume, replicate_volfile
 
 
 def program(*command: str | Path) -> str:

@@ -4,14 +4,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
+from tests.support.gluster.real_gluster import Gluster
+from tests.support.gluster.volfiles import replicate_volfile
+from tests.support.paths import ROOT
 
-from tests.interop.real_gluster import Gluster
-from tests.interop.volfiles import replicate_volfile
-
-pytestmark = pytest.mark.interop
-
-EXAMPLE = Path(__file__).parents[2] / "examples/pandas_glusterfs.py"
+EXAMPLE = ROOT / "examples/pandas_glusterfs.py"
 
 
 def test_a_table_goes_on_while_a_brick_is_down(gluster: Gluster, tmp_path: Path) -> None:

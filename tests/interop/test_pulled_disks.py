@@ -11,11 +11,10 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.interop.test_ext4_power_loss import mounted
+from tests.support.gluster.disk_images import mounted
 from volgraph.translators import Afr, Posix
 
 pytestmark = [
-    pytest.mark.interop,
     pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root"),
     pytest.mark.skipif(not shutil.which("mkfs.ext4"), reason="needs mkfs.ext4"),
 ]

@@ -16,17 +16,17 @@ import attrs
 import pytest
 
 import volgraph
-from tests.acceptance.brick_contents import contents, differences, marks, without_gfids, without_links
-from tests.acceptance.real_trees import LocalFiles, Plan, make_tree, plan
-from tests.acceptance.serving import Served
-from tests.interop.real_gluster import Brick, Gluster, Mount, wait_until
-from tests.interop.volfiles import heal_daemon_volfile, replicate_volfile
+from tests.support.gluster.real_gluster import Brick, Gluster, Mount, wait_until
+from tests.support.gluster.volfiles import heal_daemon_volfile, replicate_volfile
+from tests.support.scenarios.brick_contents import contents, differences, marks, without_gfids, without_links
+from tests.support.scenarios.real_trees import LocalFiles, Plan, make_tree, plan
+from tests.support.scenarios.serving import Served
 from volgraph.graph import ROOT_LOC, Call, State, XattropKind
 from volgraph.graph.missed import MISSED_KEY, UNKNOWN, Missed, copy_tag, pack
 from volgraph.translators import Afr, Client
 from volgraph.translators.cluster.afr.changelog import Field, Kind, packed
 
-pytestmark = [pytest.mark.interop, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 
 FILES = 120
 TREE = b"/tree/"
@@ -99,7 +99,14 @@ class Pair:
 
     def _through(self, mount: Mount, step: str) -> None:
         """By a process that can be killed, as a mount may hang."""
-        command = [sys.executable, "-m", "tests.acceptance.real_trees", step, str(self.tree), str(mount.path / "tree")]
+        command = [
+            sys.executable,
+            "-m",
+            "tests.support.scenarios.real_trees",
+            step,
+            str(self.tree),
+            str(mount.path / "tree"),
+        ]
         subprocess.run(command, check=True, timeout=SECONDS)
 
 

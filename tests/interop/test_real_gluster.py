@@ -6,10 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.real_gluster import Brick, Gluster, Mount, free_port, is_mount_point, wait_until
-from tests.interop.volfiles import client_volume, replicate_volfile
-
-pytestmark = pytest.mark.interop
+from tests.support.gluster.real_gluster import Brick, Gluster, Mount, free_port, is_mount_point, wait_until
+from tests.support.gluster.volfiles import client_volume, replicate_volfile
 
 
 def program(*command: str | Path) -> str:

@@ -7,13 +7,11 @@ import signal
 import pytest
 
 import volgraph
-from tests.acceptance.copies.histories import common
-from tests.interop.glusterd import running_cluster
-from tests.interop.real_gluster import wait_until
+from tests.support.gluster.glusterd import running_cluster
+from tests.support.gluster.real_gluster import wait_until
+from tests.support.scenarios.histories import common
 from volgraph.command import main
 from volgraph.translators import Afr
-
-pytestmark = pytest.mark.interop
 
 
 @pytest.fixture(scope="module")

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.interop.our_server import OurServer, our_server
-from tests.interop.real_gluster import Gluster
-from tests.interop.volfiles import replicate_volfile
+from tests.support.gluster.our_server import OurServer, our_server
+from tests.support.gluster.real_gluster import Gluster
+from tests.support.gluster.volfiles import replicate_volfile
 from volgraph.translators import Afr, Client
 
-pytestmark = [pytest.mark.interop, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 
 
 @pytest.fixture

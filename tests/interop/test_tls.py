@@ -6,13 +6,13 @@ import anyio
 import pytest
 
 import volgraph
-from tests.interop.real_gluster import Gluster
-from tests.interop.volfiles import Option, volume
-from tests.translators.protocol.authority import Authority
+from tests.support.gluster.real_gluster import Gluster
+from tests.support.gluster.volfiles import Option, volume
+from tests.support.protocol.authority import Authority
 from volgraph.graph import Graph
 from volgraph.translators import Memory, Server
 
-pytestmark = [pytest.mark.interop, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 
 
 def tls(authority: Authority, name: str) -> dict[str, Option]:

@@ -8,15 +8,13 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.acceptance.brick_contents import contents, differences, marks
-from tests.interop.gfapi import require_gfapi
-from tests.interop.histories import FILE, brick_and_client_killed_in_the_midst, client_killed_after_writes
-from tests.interop.mirrors import Mirror, Play, mirror
-from tests.interop.real_gluster import Gluster, require_gluster, wait_until
-from tests.interop.sessions import Kind
-from tests.interop.volfiles import Option, heal_daemon_volfile, replicate_volfile
-
-pytestmark = pytest.mark.interop
+from tests.support.gluster.gfapi import require_gfapi
+from tests.support.gluster.histories import FILE, brick_and_client_killed_in_the_midst, client_killed_after_writes
+from tests.support.gluster.mirrors import Mirror, Play, mirror
+from tests.support.gluster.real_gluster import Gluster, require_gluster, wait_until
+from tests.support.gluster.sessions import Kind
+from tests.support.gluster.volfiles import Option, heal_daemon_volfile, replicate_volfile
+from tests.support.scenarios.brick_contents import contents, differences, marks
 
 SECONDS = 60.0
 ANNOUNCED: dict[str, Option] = {"optimistic-change-log": "off", "self-heal-daemon": "off"}

@@ -9,9 +9,9 @@ from typing import Any
 from unittest import mock
 
 from tests.proofs.mutants.hunts import Hunt, Mutant
-from tests.translators.cluster import test_afr_stamps as stamps
-from tests.translators.cluster import test_afr_tiered_faults as faults
-from tests.translators.cluster import test_afr_trees as trees
+from tests.unit.translators.cluster.afr import test_afr_stamps as stamps
+from tests.unit.translators.cluster.afr import test_afr_tiered_faults as faults
+from tests.unit.translators.cluster.afr import test_afr_trees as trees
 from volgraph.graph import Fd, Outcome, Translator
 from volgraph.translators.cluster.afr import afr, on_record, verdict
 from volgraph.translators.cluster.afr.assembly import Assembly

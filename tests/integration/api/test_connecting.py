@@ -1,0 +1,381 @@
+"""`connect` and `connect_sync`: volumes without a `with`, in whatever loop runs, and what forks and pickles say."""
+
+import ast
+import asyncio
+import copy
+import errno
+import os
+import pickle
+import socket
+import subprocess
+import sys
+import threading
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+
+import volgraph
+from volgraph import SpecError
+from volgraph.keeper import _keepers
+from volgraph.translators import Afr, Client, Memory, Posix
+
+pytestmark = pytest.mark.anyio
+
+ONE = "volume m\n  type storage/memory\nend-volume\n"
+
+
+def mirror(folder: Path) -> Afr:
+    for name in "ab":
+        (folder / name).mkdir(exist_ok=True)
+    return Afr("mirror", [Posix(name, directory=str(folder / name)) for name in "ab"])
+
+
+def threads() -> list[str]:
+    return [thread.name for thread in threading.enumerate() if thread.name == "volgraph"]
+
+
+@pytest.mark.both_loops
+async def test_another_event_loop_is_told_which_volume_it_may_use(tmp_path: Path) -> None:
+    """It would wait for ever for an answer that wakes a task of the first loop."""
+    vol = await volgraph.connect(mirror(tmp_path))
+    await vol.write_bytes("/f", b"text")
+    file = await vol.open("/f")
+    for call in (lambda: vol.write_bytes("/f", b"more"), lambda: vol.read_bytes("/f"), file.read):
+        with pytest.raises(OSError, match=r"open it with `volgraph\.connect_sync`") as caught:
+            await anyio.to_thread.run_sync(asyncio.run, call())
+        assert caught.value.errno == errno.EDEADLK
+
+    assert await file.read() == b"text"
+    await vol.aclose()
+
+
+@pytest.mark.both_loops
+async def test_a_volume_is_opened_by_one_task_and_closed_by_another(tmp_path: Path, anyio_backend: str) -> None:
+    opened: list[volgraph.Volume] = []
+
+    async def start() -> None:
+        opened.append(await volgraph.connect(mirror(tmp_path)))
+
+    async def end() -> None:
+        await opened[0].aclose()
+        await opened[0].aclose()
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(start)
+    await opened[0].write_bytes("/f", b"text")
+    file = await opened[0].open("/f")
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(end)
+
+    assert file.closed
+    assert not _keepers
+    with pytest.raises(OSError, match="the volume is closed: open it again") as caught:
+        await opened[0].read_bytes("/f")
+    assert (caught.value.errno, caught.value.filename) == (errno.ENOTCONN, "/f")
+    async with volgraph.open(mirror(tmp_path)) as vol:  # the disks are free
+        assert await vol.read_bytes("/f") == b"text"
+
+
+async def test_a_cell_that_runs_twice_works_on_the_disks_that_are_open(tmp_path: Path, anyio_backend: str) -> None:
+    vol = None
+    for number in range(3):
+        vol = await volgraph.connect(mirror(tmp_path))
+        await vol.write_bytes(f"/{number}", b"")
+    assert vol is not None
+    assert len(_keepers) == 1
+    assert sorted(await vol.listdir("/")) == ["0", "1", "2"]
+    await vol.aclose()  # the volumes of the first two runs are forgotten
+
+    assert not _keepers
+
+
+CELL = """
+vol = await volgraph.connect(spec)
+await vol.write_bytes(f"/{len(await vol.listdir('/'))}", b"")
+told.append(sorted(await vol.listdir("/")))
+"""
+
+
+async def test_a_cell_of_a_notebook_runs_in_its_loop_as_often_as_one_likes(tmp_path: Path, anyio_backend: str) -> None:
+    (tmp_path / "a").mkdir()
+    told: list[list[str]] = []
+    spec = f"volume a\n  type storage/posix\n  option directory {tmp_path}/a\nend-volume\n"
+    names: dict[str, Any] = {"volgraph": volgraph, "spec": spec, "told": told}
+    for _ in range(3):
+        await eval(compile(CELL, "cell", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
+    await names["vol"].aclose()
+
+    assert told == [["0"], ["0", "1"], ["0", "1", "2"]]
+
+
+async def test_shared_disks_are_closed_with_the_last_volume(tmp_path: Path, anyio_backend: str) -> None:
+    top = mirror(tmp_path)
+    one, two = await volgraph.connect(top), await volgraph.connect(top)
+    file = await two.open("/f", "w")
+    await one.aclose()
+    await file.write(b"still open")
+    await file.close()
+    await two.aclose()
+
+    assert not _keepers
+    with pytest.raises(OSError, match="opens once"):
+        await volgraph.connect(top)
+
+
+async def test_a_file_keeps_its_disks_open(tmp_path: Path, anyio_backend: str) -> None:
+    file = await (await volgraph.connect(mirror(tmp_path))).open("/f", "w")
+    other = await volgraph.connect(mirror(tmp_path))
+    await other.aclose()
+    await file.write(b"text")
+    await file.close()
+    del file
+    await (await volgraph.connect(mirror(tmp_path))).aclose()
+
+    assert not _keepers
+
+
+@pytest.mark.both_loops
+async def test_many_tasks_connect_at_once(tmp_path: Path, anyio_backend: str) -> None:
+    async def use(number: int) -> None:
+        vol = await volgraph.connect(mirror(tmp_path))
+        await vol.write_bytes(f"/{number}", b"")
+        await vol.aclose()
+
+    async with anyio.create_task_group() as tasks:
+        for number in range(10):
+            tasks.start_soon(use, number)
+    assert not _keepers
+    assert len([name for name in os.listdir(tmp_path / "a") if name != ".glusterfs"]) == 10
+
+
+async def test_memory_is_new_each_time(anyio_backend: str) -> None:
+    one, two = await volgraph.connect(ONE), await volgraph.connect(ONE)
+    await one.write_bytes("/f", b"")
+
+    assert await two.listdir("/") == []
+    await one.aclose()
+    await two.aclose()
+
+
+async def test_what_cannot_be_opened_is_an_error_and_leaves_nothing(tmp_path: Path, anyio_backend: str) -> None:
+    with pytest.raises(FileNotFoundError):
+        await volgraph.connect("/no/such.vol")
+    with pytest.raises(SpecError):
+        await volgraph.connect("volume m\n  type no/such\nend-volume\n")
+    with pytest.raises(FileNotFoundError, match="none"):
+        await volgraph.connect(Afr("mirror", [Posix("a", directory=str(tmp_path / "none"))]))
+    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(OSError, match="far is not up") as caught:
+        port = silent.getsockname()[1]
+        await volgraph.connect(Client("far", remote_host="127.0.0.1", remote_port=port, remote_subvolume="x"), wait=0.1)
+
+    assert caught.value.errno == errno.ENOTCONN
+    assert not _keepers
+
+
+@pytest.mark.both_loops
+async def test_a_connect_that_is_cancelled_leaves_nothing(anyio_backend: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent, anyio.move_on_after(0.05) as scope:
+        port = silent.getsockname()[1]
+        await volgraph.connect(Client("far", remote_host="127.0.0.1", remote_port=port, remote_subvolume="x"), wait=60)
+    assert scope.cancelled_caught
+    with anyio.fail_after(10):
+        for keeper in list(_keepers):
+            await keeper._end_awaited()
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_the_end_of_the_loop_closes_what_is_open(tmp_path: Path, backend: str) -> None:
+    async def main() -> None:
+        vol = await volgraph.connect(mirror(tmp_path))
+        await vol.write_bytes("/f", b"text")
+
+    anyio.run(main, backend=backend)
+
+    assert not _keepers
+    assert b"clean 1" in (tmp_path / "a/.glusterfs/volgraph.owner").read_bytes()
+
+
+# --- without a loop --------------------------------------------------------------------------------------------------
+
+
+def test_connect_sync_works_in_a_running_loop_and_shares_its_disks(tmp_path: Path) -> None:
+    async def cell() -> bytes:
+        vol = volgraph.connect_sync(mirror(tmp_path))
+        vol.write_bytes("/f", b"text")
+        with volgraph.open_sync(mirror(tmp_path)) as same:
+            return same.read_bytes("/f")
+
+    assert asyncio.run(cell()) == asyncio.run(cell()) == b"text"
+    volgraph.connect_sync(mirror(tmp_path)).close()
+    assert not _keepers
+    assert not threads()
+
+
+async def test_a_connected_volume_may_stand_in_a_with(anyio_backend: str) -> None:
+    with volgraph.connect_sync(Memory("m")) as blocking:
+        blocking.write_bytes("/f", b"text")
+    async with await volgraph.connect(Memory("m")) as vol:
+        await vol.write_bytes("/f", b"text")
+
+    assert blocking.closed
+    with pytest.raises(OSError, match="the volume is closed"):
+        await vol.read_bytes("/f")
+    with pytest.raises(TypeError, match=r"write `async with volgraph\.open\(SPEC\)`"):
+        volgraph.Volume("mirror.vol")  # type: ignore[arg-type]
+
+
+def test_a_call_during_which_the_volume_is_closed_says_so() -> None:
+    """Whatever it was waiting for: here the connection to another process, which ended with the volume."""
+    vol = volgraph.connect_sync(Memory("m"))
+    vol.close()
+    error = vol._wrapped._caller.explained(OSError(errno.ENOTCONN, "pid-1: the graph is closed"))
+
+    assert error.strerror == "the volume is closed: open it again"
+
+
+def test_a_spec_below_the_home_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "m.vol").write_text(ONE)
+    volgraph.connect_sync("~/m.vol").close()
+
+
+def test_another_spec_for_the_same_disks_is_told_what_differs(tmp_path: Path) -> None:
+    """As when a cell of a notebook is run again after the spec was edited."""
+    vol = volgraph.connect_sync(mirror(tmp_path))
+    edited = mirror(tmp_path)
+    edited.read_subvolume = "b"
+    for other, difference in (
+        (edited, "mirror has read-subvolume its default there, b here"),
+        (Posix("a", directory=str(tmp_path / "a")), "there a is a part of mirror"),
+    ):
+        with pytest.raises(OSError, match=f"{difference}. Close the other volume first") as caught:
+            volgraph.connect_sync(other)
+        assert caught.value.errno == errno.EBUSY
+    vol.close()
+
+
+def test_a_closed_volume_can_be_closed_again_and_says_what_to_do() -> None:
+    vol = volgraph.connect_sync(Memory("m"))
+    vol.close()
+    vol.close()
+    with pytest.raises(OSError, match="the volume is closed: open it again") as caught:
+        vol.listdir("/")
+
+    assert caught.value.errno == errno.ENOTCONN
+    assert not threads()
+
+
+@pytest.mark.both_loops
+@pytest.mark.anyio
+async def test_a_program_connects_while_the_last_volume_on_the_same_disks_closes(tmp_path: Path) -> None:
+    first = await volgraph.connect(mirror(tmp_path))
+    await first.write_bytes("/f", b"x")
+    async with anyio.create_task_group() as group:
+        group.start_soon(first.aclose)
+        await anyio.lowlevel.checkpoint()
+        second = await volgraph.connect(mirror(tmp_path))
+    assert await second.read_bytes("/f") == b"x"
+    await second.aclose()
+
+
+def test_threads_connect_at_once(tmp_path: Path) -> None:
+    def use(number: int) -> None:
+        with volgraph.open_sync(mirror(tmp_path)) as vol:
+            vol.write_bytes(f"/{number}", b"")
+
+    users = [threading.Thread(target=use, args=(number,)) for number in range(8)]
+    for user in users:
+        user.start()
+    for user in users:
+        user.join()
+
+    with volgraph.open_sync(mirror(tmp_path)) as vol:
+        assert len(vol.listdir("/")) == 8
+    assert not threads()
+
+
+def run(code: str, folder: Path) -> str:
+    done = subprocess.run([sys.executable, "-c", code], cwd=folder, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr
+    return done.stdout + done.stderr
+
+
+def test_what_is_open_when_the_process_ends_is_written_and_closed(tmp_path: Path) -> None:
+    mirror(tmp_path)
+    code = """
+import volgraph, os
+from volgraph.translators import Posix
+vol = volgraph.connect_sync(Posix("a", directory=os.path.abspath("a")))
+file = vol.open("/f", "wt")
+file.write("held")
+"""
+
+    assert run(code, tmp_path) == ""
+    assert (tmp_path / "a/f").read_bytes() == b"held"
+    assert b"clean 1" in (tmp_path / "a/.glusterfs/volgraph.owner").read_bytes()
+
+
+# --- other processes -------------------------------------------------------------------------------------------------
+
+FORK = """
+import asyncio, os, sys, volgraph
+from volgraph.translators import Posix
+
+def brick():
+    return Posix("a", directory=os.path.abspath("a"))
+
+def told(use):
+    try:
+        print("no error", use(), flush=True)
+    except OSError as error:
+        print(error.errno, error.strerror, flush=True)
+"""
+
+
+def test_a_forked_process_is_told_and_harms_nothing(tmp_path: Path) -> None:
+    """It leaves the `with` of its parent, and comes to its own end. What it opens itself is its parent's volume."""
+    mirror(tmp_path)
+    code = """
+with volgraph.open_sync(brick()) as vol, vol.open("/f", "w+") as file:
+    file.write(b"text")
+    pid = os.fork()
+    if not pid:
+        told(lambda: vol.listdir("/"))
+        told(lambda: file.read())
+        told(lambda: volgraph.connect_sync(brick()).read_bytes("/f"))
+    else:
+        os.waitpid(pid, 0)
+if pid:
+    told(lambda: volgraph.connect_sync(brick()).read_bytes("/f"))
+"""
+    lines = run(FORK + code, tmp_path).splitlines()
+
+    assert len([line for line in lines if "a volume cannot be used in a forked process: open one there" in line]) == 2
+    assert lines[2:] == ["no error b'text'"] * 2
+
+
+def test_a_forked_process_is_told_by_an_async_volume_too(tmp_path: Path) -> None:
+    code = """
+async def main():
+    vol = await volgraph.connect(volgraph.translators.Memory("m"))
+    pid = os.fork()
+    if not pid:
+        told(lambda: vol.listdir("/").send(None))
+        os._exit(0)
+    os.waitpid(pid, 0)
+    await vol.aclose()
+asyncio.run(main())
+"""
+
+    assert "a volume cannot be used in a forked process" in run(FORK + code, tmp_path)
+
+
+async def test_volumes_and_files_cannot_be_pickled_and_say_what_to_send(anyio_backend: str) -> None:
+    async with volgraph.open(Memory("m")) as vol, vol.open("/f", "w") as file:
+        with volgraph.open_sync(Memory("m")) as blocking, blocking.open("/f", "w") as raw:
+            for thing in (vol, file, blocking, raw):
+                for send in (pickle.dumps, copy.copy):
+                    with pytest.raises(TypeError, match="send the spec and the path"):
+                        send(thing)  # type: ignore[operator]

@@ -1,0 +1,363 @@
+"""A copy that breaks off removes its incomplete files, and keeps the files that were there before."""
+
+import errno
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+import anyio
+import pytest
+from fsspec import Callback
+
+import volgraph
+from volgraph import Translator, Volume
+from volgraph.command import main
+from volgraph.fsspec import VolumeFileSystem
+from volgraph.graph import ChildDown
+from volgraph.translators import Afr, DelayGen, Memory
+
+pytestmark = pytest.mark.anyio
+
+MEBI = 1 << 20
+FULL = "volume m\n  type storage/memory\n  option size-limit 2MB\nend-volume\n"
+SLOW = """
+volume p
+  type storage/posix
+  option directory ${dir}
+end-volume
+volume slow
+  type debug/delay-gen
+  option delay-percentage 100
+  option delay-duration 100000
+  option enable writev
+  subvolumes p
+end-volume
+"""
+
+
+@pytest.fixture
+async def small(anyio_backend: str) -> object:
+    """A volume with no room for more than 4 MiB."""
+    async with volgraph.open(Memory("m", size_limit=4 * MEBI)) as volume:
+        yield volume
+
+
+async def breaks_off(copy: Callable[[], object]) -> OSError:
+    with pytest.raises(OSError) as caught:
+        await copy()  # type: ignore[misc]
+    return caught.value
+
+
+async def test_a_file_of_the_volume_that_stood_there_is_left_and_the_error_says_so(
+    small: Volume, tmp_path: Path
+) -> None:
+    (tmp_path / "long").write_bytes(bytes(2 * MEBI))
+    await small.write_bytes("/old", b"old")
+    await small.link("/old", "/other")
+
+    def grow(path: str, size: int) -> None:
+        os.truncate(tmp_path / "long", 9 * MEBI)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("volgraph.copying.copy.PROGRESS_BYTES", 1)
+        error = await breaks_off(lambda: small.copy_in(tmp_path / "long", "/old", progress=grow))
+
+    assert error.errno == errno.ENOSPC
+    assert "/old is left incomplete" in error.__notes__
+    assert await small.listdir("/") == ["old", "other"]
+    assert (await small.stat("/old")).st_ino == (await small.stat("/other")).st_ino
+
+
+@pytest.mark.parametrize(
+    ("disks", "size", "fits"),
+    [((4, 4), 5, False), ((4, 4), 3, True), ((4, 9), 5, True), ((4, 4, 9), 5, False), ((4, 9, 9), 5, True)],
+)
+async def test_a_file_is_not_emptied_for_one_that_cannot_fit(
+    tmp_path: Path, disks: tuple[int, ...], size: int, fits: bool
+) -> None:
+    """The room of the old file counts, and a mirror goes on without a few full copies."""
+    old, new = b"o" * 2 * MEBI, b"n" * size * MEBI
+    (tmp_path / "new").write_bytes(new)
+    copies = [Memory(f"m{number}", size_limit=disk * MEBI) for number, disk in enumerate(disks)]
+    async with volgraph.open(Afr("mirror", copies, self_heal_daemon=False)) as volume:
+        await volume.write_bytes("/f", old)
+        if fits:
+            await volume.copy_in(tmp_path / "new", "/f")
+        else:
+            error = await breaks_off(lambda: volume.copy_in(tmp_path / "new", "/f"))
+            assert (error.errno, error.filename) == (errno.ENOSPC, "/f")
+            assert "the file that is there is unchanged: make 1.0 MiB of room" in str(error)
+        assert await volume.read_bytes("/f") == (new if fits else old)
+
+
+class Unprivileged(Translator):
+    """Refuses root, too, to write a read-only file."""
+
+    async def open(self, call, loc, flags, fd):
+        if flags & os.O_ACCMODE and not (await self.child.stat(call, loc)).iatt.mode & 0o200:
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+        return await self.child.open(call, loc, flags, fd)
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+async def test_a_copy_that_is_typed_again_passes_its_read_only_files(tmp_path: Path, is_changed: bool) -> None:
+    def save(data: bytes) -> None:
+        file.unlink(missing_ok=True)
+        file.write_bytes(data)
+        file.chmod(0o444)
+        os.utime(file, (1e9, 1e9))
+
+    file = tmp_path / "photo"
+    save(bytes(MEBI) + b"1")
+    async with volgraph.open(Unprivileged("user", [Memory("m")])) as volume:
+        await volume.copy_in(tmp_path, "/album")
+        if is_changed:
+            save(bytes(MEBI) + b"2")
+            assert (await breaks_off(lambda: volume.copy_in(tmp_path, "/album"))).errno == errno.EACCES
+        else:
+            assert not (await volume.copy_in(tmp_path, "/album")).failed
+
+
+async def test_nor_is_a_local_file(small: Volume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    await small.write_bytes("/f", b"n" * MEBI)
+    (tmp_path / "old").write_bytes(b"old")
+    monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 100, 1, 1, 0, 0, 0, 0, 255)))
+
+    assert (await breaks_off(lambda: small.copy_out("/f", tmp_path / "old"))).errno == errno.ENOSPC
+    assert (tmp_path / "old").read_bytes() == b"old"
+
+
+@pytest.mark.parametrize("how", ["put", "pipe", "cp", "get"])
+def test_nor_does_fsspec_empty_one(how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    long, old = tmp_path / "long", tmp_path / "old"
+    long.write_bytes(b"n" * (3 * MEBI // 2))
+    old.write_bytes(b"old")
+    with closing(VolumeFileSystem(spec=FULL, skip_instance_cache=True)) as fs:
+        fs.pipe({"/long": long.read_bytes(), "/old": b"old"})
+        monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 100, 1, 1, 0, 0, 0, 0, 255)))
+        source, target = {
+            "put": (str(long), "/old"),
+            "pipe": ("/old", long.read_bytes()),
+            "cp": ("/long", "/old"),
+            "get": ("/long", str(old)),
+        }[how]
+        with pytest.raises(OSError, match="the file that is there is unchanged"):
+            getattr(fs, how)(source, target)
+        assert fs.cat("/old") == old.read_bytes() == b"old"
+
+
+@pytest.mark.parametrize("how", ["put_file", "get_file"])
+def test_fsspec_says_that_an_old_file_is_left_incomplete(how: str, tmp_path: Path) -> None:
+    class Failing(Callback):
+        def relative_update(self, inc: int = 1) -> None:
+            raise OSError(errno.EIO, "broken off")
+
+    (tmp_path / "f").write_bytes(b"n" * MEBI)
+    with closing(VolumeFileSystem(spec=FULL, skip_instance_cache=True)) as fs:
+        fs.pipe("/f", b"n" * MEBI)
+        source, target = (str(tmp_path / "f"), "/f")[:: 1 if how == "put_file" else -1]
+        with pytest.raises(OSError, match=f"broken off\n{target} is left incomplete"):
+            getattr(fs, how)(source, target, callback=Failing())
+
+
+async def test_the_disk_of_a_mirror_that_is_full_is_told_by_its_name(tmp_path: Path, anyio_backend: str) -> None:
+    (tmp_path / "long").write_bytes(bytes(9 * MEBI))
+    mirror = Afr("mirror", [Memory("near"), Memory("far", size_limit=4 * MEBI)], quorum_type="fixed", quorum_count=2)
+    async with volgraph.open(mirror) as volume:
+        error = await breaks_off(lambda: volume.copy_in(tmp_path / "long", "/f"))
+
+    assert (error.errno, error.filename) == (errno.ENOSPC, "/f")
+    assert error.__notes__ == ["from far"]
+
+
+@pytest.mark.parametrize("goal", ["hard", "soft", "dangling"])
+async def test_links_that_lead_to_the_goal_are_left_and_the_error_says_so(
+    small: Volume, tmp_path: Path, goal: str
+) -> None:
+    (tmp_path / "old").write_bytes(b"old")
+    (tmp_path / "hard").hardlink_to(tmp_path / "old")
+    (tmp_path / "soft").symlink_to("old")
+    (tmp_path / "dangling").symlink_to("nowhere")
+    await small.write_bytes("/f", bytes(3 * MEBI))
+
+    def gone(path: str, size: int) -> None:
+        raise OSError(errno.EIO, "The screen is gone")
+
+    big = tmp_path / "big"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("volgraph.copying.copy.PROGRESS_BYTES", 1)
+        error = await breaks_off(lambda: small.copy_out("/f", tmp_path / goal, progress=gone))
+
+    assert error.__notes__ == [f"{tmp_path}/{goal} is left incomplete"]
+    assert not big.exists()
+    assert sorted(set(os.listdir(tmp_path)) - {"nowhere"}) == ["dangling", "hard", "old", "soft"]
+    assert (tmp_path / "hard").stat().st_nlink == 2
+    assert (tmp_path / "soft").is_symlink()
+
+
+async def test_what_another_has_put_at_the_goal_meanwhile_stays(scratch: Volume, tmp_path: Path) -> None:
+    (tmp_path / "long").write_bytes(bytes(40 * MEBI))
+
+    def replace(path: str, size: int) -> None:
+        os.unlink(tmp_path / "out")
+        (tmp_path / "out").write_text("another's")
+        raise OSError(errno.EIO, "The screen is gone")
+
+    await scratch.copy_in(tmp_path / "long", "/long")
+    error = await breaks_off(lambda: scratch.copy_out("/long", tmp_path / "out", progress=replace))
+
+    assert (tmp_path / "out").read_text() == "another's"
+    assert not hasattr(error, "__notes__")
+
+
+@pytest.mark.both_loops
+async def test_an_interrupted_copy_leaves_what_stood_there_and_tells_it(scratch: Volume, tmp_path: Path) -> None:
+    (tmp_path / "long").write_bytes(bytes(40 * MEBI))
+    await scratch.write_bytes("/old", b"old")
+    told: list[OSError] = []
+    with anyio.CancelScope() as scope:
+        await scratch.copy_in(
+            tmp_path / "long", "/old", progress=lambda path, size: scope.cancel(), on_error=told.append
+        )
+
+    assert scope.cancelled_caught
+    assert await scratch.listdir("/") == ["old"]
+    assert [(error.errno, error.filename) for error in told] == [(errno.EINTR, "/old")]
+
+
+@pytest.mark.both_loops
+@pytest.mark.parametrize("there", ["nothing", "a file"])
+async def test_a_copy_that_is_interrupted_while_it_makes_its_file(tmp_path: Path, there: str) -> None:
+    """The request is under way to the copies, and cannot be called back."""
+    (tmp_path / "photo").write_bytes(b"photo")
+    brick = Memory("m")
+    slow = DelayGen("slow", [brick], delay_percentage=100, delay_duration=100_000, enable="create,open,ftruncate")
+    told: list[OSError] = []
+    async with volgraph.open(Afr("mirror", [slow, Memory("n")])) as volume:
+        if there == "a file":
+            await volume.write_bytes("/photo", b"older photo")
+        with anyio.move_on_after(0.05) as scope:
+            await volume.copy_in(tmp_path / "photo", "/photo", on_error=told.append)
+        assert scope.cancelled_caught
+        assert await volume.listdir("/") == ([] if there == "nothing" else ["photo"])
+        assert [(error.errno, error.filename) for error in told] == (
+            [] if there == "nothing" else [(errno.EINTR, "/photo")]
+        )
+
+
+def test_the_error_line_of_cp_says_what_is_left(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "m.vol").write_text(
+        f"volume p\n  type storage/posix\n  option directory {tmp_path}/brick\nend-volume\n"
+    )
+    (tmp_path / "full.vol").write_text(FULL)
+    (tmp_path / "brick").mkdir()
+    (tmp_path / "brick/f").write_bytes(bytes(MEBI))
+    (tmp_path / "null").symlink_to("/dev/full")
+    (tmp_path / "f").write_bytes(bytes(9 * MEBI))
+    main(["cp", f"{tmp_path}/f", f"{tmp_path}/full.vol:/new"])
+    new = capsys.readouterr().err
+    main(["cp", f"{tmp_path}/m.vol:/f", f"{tmp_path}/null"])
+
+    assert "No space left on device" in new
+    assert "incomplete" not in new
+    assert "incomplete" not in capsys.readouterr().err
+
+
+def test_cp_that_is_interrupted_leaves_the_file_that_stood_there(tmp_path: Path) -> None:
+    (tmp_path / "slow.vol").write_text(SLOW)
+    (tmp_path / "brick").mkdir()
+    (tmp_path / "brick/old").write_bytes(b"old")
+    (tmp_path / "five").write_bytes(bytes(64 * MEBI))
+    command = [sys.executable, "-m", "volgraph", "cp", "--set", f"dir={tmp_path}/brick", "five", "slow.vol:/old"]
+    process = subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True)
+    while (tmp_path / "brick/old").stat().st_size < MEBI and process.poll() is None:
+        os.sched_yield()
+    process.send_signal(signal.SIGINT)
+    _, error = process.communicate(timeout=30)
+
+    assert process.returncode == 130
+    assert error == "volgraph: slow.vol:/old: Is left incomplete: the copy was interrupted\n"
+    assert 0 < (tmp_path / "brick/old").stat().st_size < 64 * MEBI
+
+
+@pytest.mark.parametrize("fop", ["create", "open"])
+async def test_a_file_that_was_made_or_emptied_as_the_volume_went_down_is_named(
+    anyio_backend: str, tmp_path: Path, fop: str
+) -> None:
+    brick = Memory("m")
+    (tmp_path / "long").write_bytes(b"x" * MEBI)
+
+    class Lost(Translator):
+        """The brick does it, and its answer is lost."""
+
+        async def answer(self, *args: object) -> None:
+            await getattr(brick, fop)(*args)
+            self.rise(ChildDown(self, "gone"))
+            raise OSError(errno.ENOTCONN, "gone")
+
+    setattr(Lost, fop, Lost.answer)
+    async with volgraph.open(Lost("lost", (brick,))) as volume:
+        if fop == "open":
+            await volume.write_bytes("/file", b"old")
+        error = await breaks_off(lambda: volume.copy_in(tmp_path / "long", "/file"))
+        later = await breaks_off(lambda: volume.copy_in(tmp_path / "long", "/file" if fop == "open" else "/other"))
+
+    assert "/file may be left empty" in error.__notes__
+    assert "may be left empty" not in str(getattr(later, "__notes__", ""))
+
+
+@pytest.mark.parametrize("leaving", [SystemExit(3), KeyboardInterrupt()], ids=repr)
+@pytest.mark.parametrize("callback", ["progress", "choose", "heal"])
+def test_a_callback_that_leaves_the_program_ends_its_call_and_not_the_volume(
+    tmp_path: Path, leaving: BaseException, callback: str
+) -> None:
+    def leave(*told: object) -> bool:
+        raise leaving
+
+    (tmp_path / "file").write_bytes(b"text")
+    a, b = Memory("a"), Memory("b")
+    with volgraph.open_sync(Afr("mirror", (a, b), self_heal_daemon=False)) as volume:
+        volume._portal.call(b.crash)
+        volume.write_bytes("/missed", b"by b")
+        volume._portal.call(b.restart)
+        with pytest.raises(type(leaving)) as raised:
+            if callback == "heal":
+                volume.heal(progress=leave)
+            else:
+                volume.copy_in(tmp_path, "/tree", **{callback: leave})
+        volume.write_bytes("/after", b"works")
+
+        assert raised.value is leaving
+        assert volume.read_bytes("/after") == b"works"
+
+
+@pytest.mark.parametrize("same", [True, False], ids=["the same bytes", "others of that size"])
+@pytest.mark.parametrize("way", ["in", "out"])
+async def test_a_copy_that_is_typed_again_and_broken_off_leaves_a_whole_file_whole(
+    small: Volume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str, same: bool
+) -> None:
+    def stop(path: str, size: int) -> None:
+        raise OSError(errno.EIO, "broken off")
+
+    monkeypatch.setattr("volgraph.copying.copy.PROGRESS_BYTES", 1)
+    new = b"x" * (3 * MEBI)
+    old = new if same else new[:-1] + b"y"
+    (tmp_path / "f").write_bytes(new if way == "in" else old)
+    await small.write_bytes("/f", old if way == "in" else new)
+
+    def copy(**how: object) -> object:
+        return (
+            small.copy_in(tmp_path / "f", "/f", **how) if way == "in" else small.copy_out("/f", tmp_path / "f", **how)
+        )
+
+    error = await breaks_off(lambda: copy(progress=stop))
+
+    assert ("is left incomplete" in str(getattr(error, "__notes__", ""))) is not same
+    if same:
+        assert (tmp_path / "f").read_bytes() == await small.read_bytes("/f") == new
+    await copy()
+    assert (tmp_path / "f").read_bytes() == await small.read_bytes("/f") == new

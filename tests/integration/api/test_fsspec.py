@@ -1,0 +1,1436 @@
+"""The fsspec filesystem: its own abstract tests, URLs, loops, pickles, forks and transactions."""
+
+import asyncio
+import bz2
+import errno
+import gzip
+import io
+import lzma
+import os
+import pickle
+import re
+import signal
+import subprocess
+import sys
+import threading
+import time
+import zipfile
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from types import ModuleType
+
+import dask.bag
+import dask.dataframe
+import fsspec
+import pandas
+import pytest
+from fsspec import AbstractFileSystem
+from fsspec.generic import rsync
+from fsspec.tests.abstract import (
+    AbstractCopyTests,
+    AbstractFixtures,
+    AbstractGetTests,
+    AbstractOpenTests,
+    AbstractPipeTests,
+    AbstractPutTests,
+)
+from upath import UPath
+
+import volgraph
+from tests.support.scenarios.serving import Served
+from tests.support.volumes import MIRROR
+from volgraph.fsspec import Info, VolumeFileSystem, _volumes
+from volgraph.fsspec_files import Held
+
+MEMORY = """
+volume a
+  type storage/memory
+end-volume
+volume b
+  type storage/memory
+end-volume
+volume mirror
+  type cluster/afr
+  subvolumes a b
+end-volume
+"""
+
+
+@pytest.fixture
+def fs() -> Iterator[VolumeFileSystem]:
+    """An empty mirror in memory."""
+    found = fsspec.filesystem("volgraph", spec=MEMORY)
+    yield found
+    found.close()
+
+
+@pytest.fixture
+def url(mirror_folder: Path) -> Iterator[str]:
+    """`volgraph://SPEC:` of a mirror of two directories."""
+    spec = mirror_folder / "mirror.vol"
+    spec.write_text((mirror_folder / "m.vol").read_text().replace("${dir}", str(mirror_folder)))
+    yield f"volgraph://{spec}:"
+    for volume in _volumes.values():
+        volume.close()
+
+
+class TestAbstract(
+    AbstractFixtures, AbstractCopyTests, AbstractGetTests, AbstractPutTests, AbstractPipeTests, AbstractOpenTests
+):
+    """What fsspec asks of every filesystem."""
+
+    @pytest.fixture
+    def fs(self) -> Iterator[VolumeFileSystem]:
+        found = fsspec.filesystem("volgraph", spec=MEMORY)
+        yield found
+        found.close()
+
+    @pytest.fixture
+    def fs_path(self) -> str:
+        return "/tests"
+
+
+# --- URLs ------------------------------------------------------------------------------------------------------------
+
+
+def test_a_url_names_the_spec_and_the_path(url: str) -> None:
+    with fsspec.open(f"{url}/new/folder/a.txt", "w") as file:
+        file.write("text\n")
+    fs, path = fsspec.url_to_fs(f"{url}/new/folder/a.txt")
+
+    assert path == "/new/folder/a.txt"
+    assert fs.unstrip_protocol(path) == f"{url}/new/folder/a.txt"
+    assert fs.cat(f"{url}/new/folder/a.txt") == b"text\n"
+    assert fs.glob("/new/**/*.txt") == [path]
+    assert Path("a/new/folder/a.txt").read_bytes() == Path("b/new/folder/a.txt").read_bytes() == b"text\n"
+    assert fsspec.url_to_fs("volgraph://mirror.vol:/")[0].volume is fs.volume
+
+
+@pytest.mark.parametrize(
+    ("url", "spec", "path"),
+    [
+        ("volgraph:///srv/m.vol:/a/b", "/srv/m.vol", "/a/b"),
+        ("volgraph:///srv/m.vol:/", "/srv/m.vol", "/"),
+        ("volgraph://gluster://host/id:/a", "gluster://host/id", "/a"),
+        ("volgraph://gluster://host:24007/id:/a", "gluster://host:24007/id", "/a"),
+        ("gluster://host:24007/id:/a/b", "gluster://host:24007/id", "/a/b"),
+        ("volgraph:///srv/m.vol:", "/srv/m.vol", "/"),
+        ("volgraph://gluster://host/id:", "gluster://host/id", "/"),
+        ("volgraph:///srv/m.vol:/a:", "/srv/m.vol", "/a:"),
+        ("volgraph:///a/b/", None, "/a/b"),
+        ("/a:/b", None, "/a:/b"),
+    ],
+)
+def test_the_first_colon_before_a_slash_divides(url: str, spec: str | None, path: str) -> None:
+    assert VolumeFileSystem._get_kwargs_from_urls(url).get("spec") == spec
+    assert VolumeFileSystem._strip_protocol(url) == path
+
+
+def test_the_spec_may_be_an_option(url: str) -> None:
+    options = {"spec": "${dir}", "params": {"dir": os.getcwd()}}
+    with fsspec.open("volgraph:///f", "wb", **options | {"spec": "m.vol"}) as file:
+        file.write(b"text")
+    for volume in _volumes.values():
+        volume.close()
+
+    assert fsspec.open(f"{url}/f").open().read() == b"text"
+    with pytest.raises(ValueError, match="which volume") as caught:
+        fsspec.open("volgraph:///f").open()
+    assert "storage_options={'spec'" in str(caught.value)
+
+
+@pytest.fixture
+def two_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Path]]:
+    """Each has a `mirror.vol` of its own, with relative directories. The program is in the first."""
+    folders = [tmp_path / "one", tmp_path / "two"]
+    for folder in folders:
+        (folder / "a").mkdir(parents=True)
+        (folder / "b").mkdir()
+        (folder / "mirror.vol").write_text(MIRROR.replace("${dir}/", ""))
+    monkeypatch.chdir(folders[0])
+    yield folders
+    for volume in _volumes.values():
+        volume.close()
+
+
+@pytest.mark.parametrize(
+    "filesystem",
+    [
+        lambda: fsspec.filesystem("volgraph", spec="mirror.vol"),
+        lambda: fsspec.filesystem("volgraph", spec=Path("mirror.vol")),
+        lambda: VolumeFileSystem("mirror.vol"),
+        lambda: fsspec.url_to_fs("volgraph://mirror.vol:/")[0],
+        lambda: fsspec.open("volgraph:///f", spec="mirror.vol").fs,
+        lambda: UPath("volgraph:///f", spec="mirror.vol").fs,
+    ],
+)
+def test_a_relative_spec_means_the_file_in_the_folder_where_the_program_is(
+    two_folders: list[Path], filesystem: Callable[[], VolumeFileSystem]
+) -> None:
+    for folder in two_folders:
+        os.chdir(folder)
+        filesystem().pipe("/f", folder.name.encode())
+
+    assert [(folder / "a/f").read_bytes() for folder in two_folders] == [b"one", b"two"]
+
+
+def test_a_spec_in_the_url_and_as_an_option_must_be_the_same(two_folders: list[Path]) -> None:
+    one, other = (str(folder / "m.vol") for folder in two_folders)
+
+    assert fsspec.url_to_fs(f"volgraph://{one}:/x", spec=one)[0].spec == one
+    with pytest.raises(OSError, match="leave one out") as caught:
+        fsspec.url_to_fs(f"volgraph://{one}:/x", spec=other)
+    assert caught.value.errno == errno.EINVAL
+
+
+def test_a_url_of_another_volume_is_refused(two_folders: list[Path]) -> None:
+    fs, other = (fsspec.filesystem("volgraph", spec=f"{folder}/mirror.vol") for folder in two_folders)
+    fs.pipe("/f", b"here")
+    other.pipe("/f", b"there")
+    url = f"volgraph://{two_folders[1]}/mirror.vol:/f"
+    for use in (lambda: fs.rm(url), lambda: fs.cp("/f", url), lambda: fs.cat([url]), lambda: fs.open(url, "wb")):
+        with pytest.raises(OSError, match="URL of another volume") as caught:
+            use()
+        assert (caught.value.errno, caught.value.filename) == (errno.EXDEV, url)
+
+    os.symlink(two_folders[0], "same")
+    assert (fs.cat("volgraph://same/mirror.vol:/f"), other.cat(url)) == (b"here", b"there")
+
+
+@pytest.mark.parametrize("chain", ["", "simplecache::", "dir::"])
+@pytest.mark.parametrize("kind", [list, tuple])
+def test_a_list_with_urls_of_two_volumes_is_refused(two_folders: list[Path], chain: str, kind: type) -> None:
+    """fsspec opens all of them with the filesystem of the first."""
+    one, other = (f"{chain}volgraph://{folder}/mirror.vol:/f" for folder in two_folders)
+    attempts: list[Callable[[], object]] = [
+        lambda: fsspec.open_files(kind([one, other]), "wb"),
+        lambda: fsspec.core.get_fs_token_paths(kind([one, one, other])),
+        lambda: dask.bag.read_text(kind([one, other])),
+        lambda: dask.dataframe.read_csv(kind([one, other])),
+        lambda: dask.dataframe.read_parquet(kind([one, other])),
+    ]
+    for attempt in attempts:
+        with pytest.raises(OSError, match="another volume than the first URL of its list"):
+            attempt()
+
+
+def test_what_is_said_to_write_for_urls_of_two_volumes_works(two_folders: list[Path]) -> None:
+    urls = [f"volgraph://{folder}/mirror.vol:/f" for folder in two_folders]
+    with pytest.raises(OSError, match="another volume") as caught:
+        fsspec.open_files(urls, "wb")
+    first, second = re.findall(r"write (\[.*\]), or (dask.*\))", caught.value.strerror)[0]
+    for number, each in enumerate(eval(first)):
+        with each as file:
+            file.write(b"a\n%d\n" % number)
+
+    assert list(eval(second)["a"].compute()) == [0, 1]
+    assert [(folder / "a/f").read_bytes() for folder in two_folders] == [b"a\n0\n", b"a\n1\n"]
+
+
+def test_a_list_may_spell_its_volume_in_several_ways(two_folders: list[Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    os.symlink(two_folders[0], "same")
+    urls = [f"volgraph://{spec}:/f" for spec in ("mirror.vol", f"{two_folders[0]}/mirror.vol", "same/mirror.vol")]
+    fsspec.filesystem("volgraph", spec="mirror.vol").pipe("/f", b"text")
+
+    assert [file.open().read() for file in fsspec.open_files([*urls, "volgraph:///f"])] == [b"text"] * 4
+    assert [file.open().read() for file in fsspec.open_files(["volgraph:///f", *urls], spec="mirror.vol")] == [
+        b"text"
+    ] * 4
+    monkeypatch.setitem(fsspec.config.conf, "volgraph", {"spec": f"{two_folders[1]}/mirror.vol"})
+    with pytest.raises(OSError, match="another volume") as caught:
+        fsspec.open_files(["volgraph:///f", *urls])
+    assert (caught.value.errno, caught.value.filename) == (errno.EXDEV, urls[0])
+
+
+def test_a_configured_spec_is_relative_too(two_folders: list[Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(fsspec.config.conf, "volgraph", {"spec": "mirror.vol"})
+    first = fsspec.filesystem("volgraph")
+    os.chdir(two_folders[1])
+
+    assert (first.spec, fsspec.filesystem("volgraph").spec) == tuple(f"{each}/mirror.vol" for each in two_folders)
+
+
+def test_what_is_pickled_leads_to_the_same_volume_from_another_folder(two_folders: list[Path]) -> None:
+    fs = fsspec.filesystem("volgraph", spec="mirror.vol")
+    fs.pipe("/f", b"one")
+    sent = [fs, fsspec.open("volgraph:///f", spec="mirror.vol"), UPath("volgraph:///f", spec="mirror.vol")]
+    fs.close()
+    code = """if True:
+        import pickle, sys
+        fs, file, path = pickle.load(sys.stdin.buffer)
+        with file as opened:
+            print(fs.cat("/f"), opened.read(), path.read_bytes())
+        """
+    done = subprocess.run(
+        [sys.executable, "-c", code], input=pickle.dumps(sent), capture_output=True, cwd=two_folders[1], timeout=60
+    )
+
+    assert (done.stdout, done.stderr) == (b"b'one' b'one' b'one'\n", b"")
+
+
+def test_two_colons_are_explained_and_the_advice_works(url: str) -> None:
+    with pytest.raises(TypeError, match="reads :: as a chain of URLs"):
+        fsspec.open(f"{url}/std::vector.csv", "wb")
+    fs = fsspec.filesystem("volgraph", spec="mirror.vol")
+    with fs.open("/std::vector.csv", "wb") as file:
+        file.write(b"text")
+    assert fs.ls("/", detail=False) == ["/std::vector.csv"]
+
+
+def test_an_option_that_does_not_exist_is_refused_by_its_name() -> None:
+    for wrong in ({"spec": MEMORY, "parms": {}}, {"parms": {}}):
+        with pytest.raises(TypeError, match="no storage option 'parms': it has spec, top, params"):
+            fsspec.open("volgraph:///f", **wrong)
+    assert fsspec.filesystem("volgraph", spec=MEMORY, use_listings_cache=False, skip_instance_cache=True).spec == MEMORY
+
+
+def test_no_folder_is_made_if_the_program_says_so(url: str) -> None:
+    """fsspec keeps `auto_mkdir` for itself."""
+    table, options = pandas.DataFrame({"a": [1]}), {"auto_mkdir": False}
+    writes: list[Callable[[], object]] = [
+        lambda: table.to_csv(f"{url}/none/f", storage_options=options),
+        lambda: table.to_csv("volgraph:///none/f", storage_options=options | {"spec": "mirror.vol"}),
+        lambda: table.to_parquet(f"{url}/none/f", storage_options=options),
+        lambda: dask.dataframe.from_pandas(table).to_csv([f"{url}/none/f"], storage_options=options),
+        lambda: fsspec.open(f"{url}/none/f", "wb", **options).open(),
+        lambda: pickle.loads(pickle.dumps(fsspec.open(f"{url}/none/f", "wb", **options))).open(),
+        lambda: fsspec.open_files([f"{url}/none/f"] * 2, "wb", **options)[1].open(),
+        lambda: UPath(f"{url}/none/f", **options).write_bytes(b"text"),
+    ]
+    for write in writes:
+        with pytest.raises(FileNotFoundError):
+            write()
+    with pytest.raises(TypeError, match="write 'auto_mkdir': False, not 'false'"):
+        fsspec.open(f"{url}/none/f", "wb", auto_mkdir="false")
+    assert os.listdir("a") == [".glusterfs"]
+    table.to_csv(f"{url}/new/f")
+    assert Path("a/new/f").exists()
+
+
+@pytest.mark.parametrize(
+    ("option", "meant"),
+    [
+        ({"spec": b"m.vol"}, {"spec": "m.vol"}),
+        ({"wait": "30"}, {"wait": 30}),
+        ({"top": b"mirror"}, {"top": "mirror"}),
+        ({"params": {"dir": 1.5}}, {"params": {"dir": "1.5"}}),
+        ({"auto_mkdir": "off"}, {"auto_mkdir": False}),
+    ],
+)
+def test_an_option_of_another_type_is_taken_for_what_it_means(option: Info, meant: Info) -> None:
+    """A configuration file of fsspec has only text."""
+    assert fsspec.filesystem("volgraph", **{"spec": "m.vol"} | option) is fsspec.filesystem(
+        "volgraph", **{"spec": "m.vol"} | meant
+    )
+
+
+@pytest.mark.parametrize(
+    ("option", "said"),
+    [
+        ({"spec": 5}, "spec is a path, .*: write 'mirror.vol', not 5"),
+        ({"wait": "soon"}, "wait is a number of seconds: write 30, not 'soon'"),
+        ({"wait": [30]}, "wait is a number of seconds"),
+        ({"top": 5}, "top is the name of a volume in the spec: write 'top': 'mirror', not 5"),
+        ({"params": "dir=x"}, "params has values by their names: write {'dir': '/srv'}, not 'dir=x'"),
+        ({"params": {"dir": ["x"]}}, "params has texts, paths and numbers"),
+        ({"asynchronous": "perhaps"}, "asynchronous is a yes or a no: write 'asynchronous': False, not 'perhaps'"),
+    ],
+)
+def test_an_option_that_means_nothing_is_named(option: Info, said: str) -> None:
+    for use in (fsspec.filesystem, lambda _, **options: fsspec.open("volgraph:///f", **options)):
+        with pytest.raises(TypeError, match=said):
+            use("volgraph", **{"spec": MEMORY} | option)
+
+
+def test_options_may_be_given_by_their_order() -> None:
+    assert VolumeFileSystem(MEMORY, "mirror", {}, "30") is VolumeFileSystem(MEMORY, top="mirror", params={}, wait=30)
+    with pytest.raises(TypeError, match="multiple values"):
+        VolumeFileSystem(MEMORY, spec=MEMORY)
+
+
+def test_the_spec_may_come_from_a_server(tmp_path: Path) -> None:
+    (tmp_path / "brick").mkdir()
+    server = Served.brick(tmp_path / "brick")
+    server.spec = server.spec.replace("  subvolumes", f"  option volume-filename {tmp_path}/client.vol\n  subvolumes")
+    with server:
+        options = {"remote-host": "127.0.0.1", "remote-port": server.port, "remote-subvolume": "brick"}
+        lines = [f"option {key} {value}\n" for key, value in options.items()]
+        (tmp_path / "client.vol").write_text(f"volume far\ntype protocol/client\n{''.join(lines)}end-volume\n")
+        url = f"gluster://127.0.0.1:{server.port}/any:/folder"
+        fs, path = fsspec.url_to_fs(f"volgraph://{url}/f")
+        fs.pipe(path, b"text")
+        pandas.DataFrame({"a": [1]}).to_csv(f"{url}/t.csv", index=False)
+        (UPath(url) / "g").write_bytes(fs.cat(f"{url}/f"))
+        assert fsspec.url_to_fs(url) == (fs, "/folder")
+        fs.close()
+
+    folder = tmp_path / "brick/folder"
+    assert {file.name: file.read_text() for file in folder.iterdir()} == {"f": "text", "g": "text", "t.csv": "a\n1\n"}
+
+
+def test_paths_of_upath_keep_their_volume(url: str) -> None:
+    folder = UPath(f"{url}/") / "folder"
+    folder.mkdir()
+    (folder / "a.txt").write_text("text")
+    (folder / "a.txt").rename(folder / "b.txt")
+
+    assert [each.name for each in folder.iterdir()] == ["b.txt"]
+    assert str(folder / "b.txt") == f"{url}/folder/b.txt"
+    assert UPath(str(folder / "b.txt")).read_bytes() == b"text"
+    assert pickle.loads(pickle.dumps(folder / "b.txt")).read_text() == "text"
+    assert list(folder.parent.rglob("*.txt")) == [folder / "b.txt"]
+
+
+def test_paths_of_upath_remove_and_replace_as_those_of_pathlib(url: str) -> None:
+    folder = UPath(f"{url}/folder")
+    folder.mkdir()
+    (folder / "new").write_text("new")
+    (folder / "old").write_text("old")
+    (folder / "new").replace(folder / "old")
+    folder.fs.volume.symlink("none", "/folder/dangling")
+    with pytest.raises(OSError, match="not empty"):
+        folder.rmdir()
+
+    assert (folder / "old").read_text() == "new"
+    (folder / "dangling").unlink()
+    (folder / "dangling").unlink(missing_ok=True)
+    with pytest.raises(FileNotFoundError):
+        (folder / "dangling").unlink()
+    with pytest.raises(NotADirectoryError):
+        (folder / "old").rmdir(recursive=True)
+    folder.rmdir(recursive=True)
+    assert not folder.exists()
+
+
+def test_rsync_of_fsspec_takes_the_spec_from_the_url(url: str, tmp_path: Path) -> None:
+    (tmp_path / "new").mkdir()
+    (tmp_path / "new/f").write_text("text")
+    with pytest.raises(ValueError, match=r"inst_kwargs=\{'default_method': 'options'\}"):
+        rsync(f"file://{tmp_path}/new", f"{url}/new")
+    rsync(f"file://{tmp_path}/new", f"{url}/new", inst_kwargs={"default_method": "options"})
+
+    assert Path("a/new/f").read_text() == Path("b/new/f").read_text() == "text"
+
+
+@pytest.mark.parametrize(("compression", "module"), [("gzip", gzip), ("bz2", bz2), ("xz", lzma)])
+def test_a_compressed_file_is_whole_when_it_is_closed(url: str, compression: str, module: ModuleType) -> None:
+    """Other programs may read it at once, before this one uses the volume again."""
+    fs, _ = fsspec.url_to_fs(f"{url}/")
+    for mode, data in (("wb", b"text"), ("w", "text")):
+        with fs.open("/f", mode, compression=compression) as file:
+            file.write(data)
+        assert module.decompress(Path("a/f").read_bytes()) == b"text"
+    with fs.transaction, fs.open("/held", "wb", compression=compression) as file:
+        file.write(b"text")
+    for name in ("/f", "/held"):
+        with fs.open(name, compression=compression) as file:
+            assert (isinstance(file, io.BufferedIOBase), file.read()) == (True, b"text")
+    assert not fs.volume._wrapped._files
+
+
+@pytest.mark.filterwarnings("ignore:unclosed")
+def test_a_compressed_file_that_is_dropped_is_written_with_the_next_call(url: str) -> None:
+    fs, _ = fsspec.url_to_fs(f"{url}/")
+    fs.open("/f", "wb", compression="bz2").write(b"text")
+
+    assert bz2.decompress(fs.cat("/f")) == b"text"
+
+
+def test_other_filesystems_are_put_on_top(url: str) -> None:
+    with fsspec.open(f"{url}/a.txt", "wb") as file:
+        file.write(b"text")
+    with fsspec.open(f"simplecache::{url}/a.txt") as file:
+        assert file.read() == b"text"
+    with fsspec.open(f"{url}/a.zip", "wb") as file, zipfile.ZipFile(file, "w") as archive:
+        archive.writestr("inner", b"text")
+    with fsspec.open(f"zip://inner::{url}/a.zip") as file:
+        assert file.read() == b"text"
+
+
+# --- what fsspec's tests leave out -----------------------------------------------------------------------------------
+
+
+def test_ranges_are_those_of_a_slice(fs: VolumeFileSystem) -> None:
+    data = bytes(range(100))
+    fs.pipe("/f", data)
+    for start in (None, 0, 5, -5, 99, 200, -200):
+        for end in (None, 0, 5, -5, 99, 200, -200):
+            assert fs.cat_file("/f", start, end) == data[start:end]
+    assert fs.read_block("/f", 5, 10) == data[5:15]
+    assert fs.cat_ranges(["/f", "/none"], 0, 3)[0] == data[:3]
+
+
+def test_a_wrong_argument_costs_no_contents(fs: VolumeFileSystem, tmp_path: Path) -> None:
+    fs.pipe("/f", b"old")
+    (tmp_path / "new").write_bytes(b"new")
+    calls: list[Callable[[], object]] = [
+        lambda: fs.pipe("/f", "text"),
+        lambda: fs.pipe("/f", None),
+        lambda: fs.pipe("/f", memoryview(b"text")[::2]),
+        lambda: fs.pipe("/f", b"new", mode="creat"),
+        lambda: fs.put_file(f"{tmp_path}/new", "/f", mode="creat"),
+        lambda: fs.put(f"{tmp_path}/none", "/f"),
+        lambda: fs.write_text("/f", b"bytes"),
+        lambda: fs.write_text("/f", "ä", encoding="ascii"),
+        lambda: fs.open("/f", "w", encoding="none"),
+        lambda: fs.open("/f", "w", newline="none"),
+        lambda: fs.open("/f", "wb", compression="none"),
+        lambda: fs.open("/f", "wb", block_size="none"),
+    ]
+    for call in calls:
+        with pytest.raises((TypeError, ValueError, LookupError, FileNotFoundError)):
+            call()
+        assert fs.cat("/f") == b"old"
+
+
+def test_a_file_is_not_copied_onto_itself(fs: VolumeFileSystem) -> None:
+    fs.pipe({"/d/f": b"text", "/d/e/g": b"more"})
+    fs.volume.symlink("f", "/d/soft")
+    fs.volume.link("/d/f", "/d/hard")
+    copies = [("/d/f", path) for path in ("/d/f", "/d/soft", "/d/hard", "/d/e/../f")]
+    for source, target in [*copies, ("/d/soft", "/d/f"), ("/d/*", "/d/")]:
+        with pytest.raises(OSError, match="Cannot be copied onto or into itself") as caught:
+            fs.cp(source, target, recursive="*" in source)
+        assert caught.value.errno == errno.EINVAL
+
+    assert fs.cat(["/d/f", "/d/e/g"]) == {"/d/f": b"text", "/d/e/g": b"more"}
+
+
+def test_a_file_of_a_brick_is_neither_put_into_its_volume_nor_got_from_there(url: str) -> None:
+    """The copy would empty the file that it reads."""
+    fs, _ = fsspec.url_to_fs(f"{url}/")
+    fs.pipe({"/d/f": b"text"})
+    for copy in (lambda: fs.put("a/d/f", "/d/f"), lambda: fs.get("/d/f", "b/d/f"), lambda: fs.get("/d/f", "a/new")):
+        with pytest.raises(OSError, match="lies in one") as caught:
+            copy()
+        assert caught.value.errno == errno.EINVAL
+
+    assert [fs.cat("/d/f"), Path("a/d/f").read_bytes(), Path("b/d/f").read_bytes()] == [b"text"] * 3
+
+
+def test_names_are_moved_removed_and_told_with_their_times(fs: VolumeFileSystem) -> None:
+    fs.pipe({"/d/a": b"1", "/d/e/b": b"22"})
+    fs.volume.symlink("a", "/d/soft")
+    fs.volume.symlink("none", "/d/dangling")
+    listed = {each["name"]: each for each in fs.ls("/d")}
+
+    assert {name: (each["type"], each["islink"]) for name, each in listed.items()} == {
+        "/d/a": ("file", False),
+        "/d/e": ("directory", False),
+        "/d/soft": ("file", True),
+        "/d/dangling": ("other", True),
+    }
+    assert fs.ls("/d/a", detail=False) == ["/d/a"]
+    for each in (fs.info("/d/dangling"), listed["/d/dangling"]):  # from either copy, which have times of their own
+        assert (each["type"], each["size"], each["destination"]) == ("other", 4, "none")
+    assert (fs.du("/d/e"), fs.du("/d")) == (2, 1 + 1 + 2 + len("none"))
+    assert [fs.exists(path) for path in ("/d/soft", "/d/dangling", "/d/a/below", "/none")] == [
+        True,
+        False,
+        False,
+        False,
+    ]
+    fs.touch("/d/a", truncate=False)
+    assert fs.modified("/d/a") <= fs.created("/d/a")
+    assert fs.cat("/d/a") == b"1"
+    fs.mv("/d/a", "/d/e")
+    fs.mv("/d/e", "/moved/here")
+    with pytest.raises(FileNotFoundError):
+        fs.mv("/none", "/new/none")
+    assert not fs.exists("/new")
+    assert fs.find("/moved") == ["/moved/here/a", "/moved/here/b"]
+    for path, error in (("/moved", IsADirectoryError), ("/none", FileNotFoundError)):
+        with pytest.raises(error):
+            fs.rm(path)
+    fs.rm("/moved", recursive=True)
+    fs.rm_file("/d/soft")
+    with pytest.raises(FileExistsError):
+        fs.mkdir("/d")
+    with pytest.raises(OSError, match="not empty"):
+        fs.rmdir("/d")
+    with pytest.raises(FileNotFoundError):
+        fsspec.filesystem("volgraph", spec=MEMORY, auto_mkdir=False).pipe("/no/such", b"")
+    fs.rm("/d/*")
+    assert fs.find("/", withdirs=True) == ["/", "/d"]
+
+
+TREE = {"/a": b"a", "/d/b": b"b", "/d/e/b": b"deep", "/d/e/f/g": b"deeper"}
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "options", "moved"),
+    [
+        ("/d/*", "/d/", {"recursive": True}, {}),
+        ("/a", "/a", {}, {}),
+        ("/d", "/n", {"recursive": True, "maxdepth": 1}, {"/d/b": "/n/b", "/d/e/b": "/n/e/b", "/d/e/f/g": "/n/e/f/g"}),
+        ("/d/*", "/n", {}, {"/d/b": "/n/b", "/d/e/b": "/n/e/b", "/d/e/f/g": "/n/e/f/g"}),
+        ("/d/**", "/n", {"recursive": True}, {path: f"/n{path}" for path in TREE if path != "/a"}),
+        ("/?", "/n/", {}, {path: f"/n{path}" for path in TREE}),
+        ("/[a]", "/n", {}, {"/a": "/n/a"}),
+        (["/a", "/d/e/f/g"], "/n", {}, {"/a": "/n/a", "/d/e/f/g": "/n/g"}),
+        (["/a", "/d/b"], ["/n", "/m"], {}, {"/a": "/n", "/d/b": "/m"}),
+    ],
+)
+def test_a_move_keeps_every_file(
+    fs: VolumeFileSystem,
+    source: str | list[str],
+    target: str | list[str],
+    options: dict[str, object],
+    moved: dict[str, str],
+) -> None:
+    fs.pipe(TREE)
+    fs.mv(source, target, **options)
+
+    assert fs.cat("/", recursive=True, on_error="omit") == {moved.get(path, path): data for path, data in TREE.items()}
+
+
+@pytest.mark.parametrize(
+    ("sources", "targets"),
+    [(["/a", "/d/b"], ["/d/b", "/a"]), (["/a", "/d/b"], ["/n", "/n"]), (["/d/b", "/d/e/b"], "/n")],
+)
+def test_a_move_that_would_lose_a_file_is_refused(
+    fs: VolumeFileSystem, sources: list[str], targets: list[str] | str
+) -> None:
+    fs.pipe(TREE)
+    with pytest.raises(OSError, match="one of them would be lost") as caught:
+        fs.mv(sources, targets)
+
+    assert caught.value.errno == errno.EINVAL
+    assert fs.cat("/", recursive=True, on_error="omit") == TREE
+
+
+def test_a_removal_takes_no_more_than_it_was_told(fs: VolumeFileSystem) -> None:
+    fs.pipe({**TREE, "/d/empty/f": b""})
+    fs.rm("/d/empty/f")
+    fs.rm("/d", recursive=True, maxdepth=1)
+    assert fs.find("/d", withdirs=True) == ["/d", "/d/e", "/d/e/b", "/d/e/f", "/d/e/f/g"]
+    with pytest.raises(FileNotFoundError):
+        fs.rm("", recursive=True)
+    fs.rm("/d/**", recursive=True)
+    assert fs.find("/") == ["/a"]
+
+
+@pytest.mark.parametrize("missing", ["/run[1]", "/run?", "/run[1]/f", "/run[1]/*", ["/run[1]"], "/run[0-9]*"])
+def test_only_a_star_makes_a_removal_a_pattern(fs: VolumeFileSystem, missing: str | list[str]) -> None:
+    """zarr removes the name of a new array, and that of each chunk of zeros, without a look whether it is there."""
+    fs.pipe("/run1/f", b"")
+    with pytest.raises(FileNotFoundError):
+        fs.rm(missing, recursive=True)
+    fs.pipe("/run[1]/g", b"")
+    fs.rm("/run[1]/*")
+    assert fs.find("/") == ["/run1/f"]
+    with pytest.raises(FileNotFoundError, match=re.escape("fs.rm(fs.glob(pattern))")):
+        fs.rm("/run1/?")
+    fs.rm(fs.glob("/run1/?"))
+    assert fs.find("/") == []
+
+
+@pytest.mark.parametrize(
+    ("path", "maxdepth"), [("/t", 3), ("/t/link", 3), ("/t/**/x", None), ("/t/*/x", None), ("/*", 5), ("/t/**", None)]
+)
+def test_a_removal_goes_through_no_symlink_that_it_finds(fs: VolumeFileSystem, path: str, maxdepth: int | None) -> None:
+    fs.pipe({"/in/keep/x": b"", "/in/d/t/own/x": b""})
+    fs.symlink("/in/keep", "/in/d/t/link")
+    fs.symlink("/in/d", "/named")
+    before = fs.find("/in/d")
+
+    fs.rm(f"/named{path}", recursive=True, maxdepth=maxdepth)
+    assert fs.exists("/in/keep/x")
+    assert fs.find("/in/d") != before
+
+
+def test_copies_that_share_a_path_are_made_in_their_order(fs: VolumeFileSystem, tmp_path: Path) -> None:
+    data = {name: name.encode() * (300_000 - number) for number, name in enumerate(("/0", "/1", "/2"))}
+    for _ in range(5):
+        fs.pipe(data)
+        fs.cp(["/1", "/0"], ["/2", "/1"])
+        assert fs.cat(["/1", "/2"]) == {"/1": data["/0"], "/2": data["/1"]}
+
+    fs.pipe({"/long": bytes(3 << 20), "/short": b"short"})
+    fs.cp(["/long", "/short"], ["/one"] * 2)
+    fs.get(["/long", "/long", "/short"], [f"{tmp_path}/long", *[f"{tmp_path}/one"] * 2])
+    fs.put([f"{tmp_path}/long", f"{tmp_path}/one"], ["/put"] * 2)
+    assert [fs.cat("/one"), (tmp_path / "one").read_bytes(), fs.cat("/put")] == [b"short"] * 3
+
+
+def test_a_file_that_is_written_has_no_name_that_pandas_2_would_open_on_the_local_disk(fs: VolumeFileSystem) -> None:
+    with fs.transaction, fs.open("/held", "wb") as held:
+        assert not hasattr(held, "name")
+    with fs.open("/a", "wb") as plain, fs.volume.open("/b", "wb", buffering=-1) as own:
+        assert not hasattr(plain, "name")
+        assert not hasattr(own, "name")
+        assert own.raw.name == "/b"
+        assert "Writer" in repr(own)
+    with fs.volume.open("/c", "wt") as text:
+        assert text.name == "/c"
+
+
+@pytest.mark.parametrize(("source", "target"), [("", ""), ("/", ""), ("", "/"), ("", "/new")])
+def test_a_folder_with_brackets_is_copied_as_any_other(
+    fs: VolumeFileSystem, tmp_path: Path, source: str, target: str
+) -> None:
+    def copied(name: str) -> list[str]:
+        local, own = tmp_path / str(len(name)), f"/{len(name)}"
+        fs.pipe({f"{own}/{name}/e/f": b"", f"{own}/{name}/g": b"", f"{own}/cp/old": b"", f"{own}/put/old": b""})
+        (local / "got").mkdir(parents=True)
+        fs.cp(f"{own}/{name}{source}", f"{own}/cp{target}", recursive=True)
+        fs.get(f"{own}/{name}{source}", f"{local}/got{target}", recursive=True)
+        fs.get(f"{own}/{name}", f"{local}/{name}", recursive=True)
+        fs.put(f"{local}/{name}{source}", f"{own}/put{target}", recursive=True)
+        found = [each.removeprefix(own) for each in fs.find(own)] + [
+            str(each.relative_to(local)) for each in local.rglob("*")
+        ]
+        return sorted(each.replace(name, "NAME") for each in found)
+
+    assert copied("Rome [2019]") == copied("Rome 2019")
+
+
+def test_brackets_in_a_list_and_above_a_pattern_are_those_of_names(fs: VolumeFileSystem, tmp_path: Path) -> None:
+    for name in ("x1", "x[1]"):
+        (tmp_path / name).write_text(name)
+    fs.put([f"{tmp_path}/x1", f"{tmp_path}/x[1]"], "/t[1]/")
+    fs.pipe("/t1/other", b"")
+    fs.mv("/t[1]/*", "/moved/")
+    fs.rm([])
+    assert fs.find("/") == ["/moved/x1", "/moved/x[1]", "/t1/other"]
+    for folder, name in (("d[1]", "right"), ("d1", "wrong")):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / name).touch()
+    fs.put(f"{tmp_path}/d[1]/*", "/put/")
+    assert fs.find("/put") == ["/put/right"]
+
+
+def test_a_symlink_is_not_moved_onto_its_own_file(fs: VolumeFileSystem) -> None:
+    fs.pipe({"/trip/a": b"photo", "/trip/b": b"other"})
+    fs.symlink("/trip/a", "/a")
+    with pytest.raises(OSError, match="symlink to the file that it would replace"):
+        fs.mv("/a", "/trip/")
+    fs.mv("/a", "/trip/b")
+    assert fs.cat("/trip/a") == fs.cat("/trip/b") == b"photo"
+
+
+def test_a_name_that_exists_is_no_pattern(fs: VolumeFileSystem, tmp_path: Path) -> None:
+    """`report[1].csv` is what browsers call a second download; as a pattern it means `report1.csv`."""
+    (tmp_path / "x[1]").write_bytes(b"own")
+    (tmp_path / "x1").write_bytes(b"other")
+    fs.put(f"{tmp_path}/x[1]", "/")
+    fs.put(f"{tmp_path}/x[1]", "/x1")
+    assert fs.cat("/x[1]") == fs.cat("/x1") == b"own"
+    fs.pipe("/x1", b"other")
+
+    fs.get("/x[1]", f"{tmp_path}/got")
+    fs.cp("/x[1]", "/copy")
+    fs.mv("/x[1]", "/*")
+    assert (tmp_path / "got").read_bytes() == fs.cat("/copy") == fs.cat("/*") == b"own"
+    fs.rm("/*")
+    assert fs.find("/") == ["/copy", "/x1"]
+    assert fs.cat("/x[1]") == {"/x1": b"other"}
+
+
+def test_a_transaction_shows_all_files_or_none(fs: VolumeFileSystem) -> None:
+    fs.pipe("/a", b"old")
+    with fs.transaction:
+        for name in "ab":
+            with fs.open(f"/{name}", "wb") as file:
+                file.write(b"new")
+        assert fs.cat("/a") == b"old"
+        assert not fs.exists("/b")
+    assert fs.cat(["/a", "/b"]) == {"/a": b"new", "/b": b"new"}
+    with pytest.raises(KeyError), fs.transaction:
+        with fs.open("/a", "wb") as file:
+            file.write(b"newer")
+        raise KeyError
+    assert (fs.cat("/a"), fs.ls("/", detail=False)) == (b"new", ["/a", "/b"])
+
+
+def test_a_transaction_puts_back_what_it_has_removed(fs: VolumeFileSystem) -> None:
+    old = {"/set/k=1/old": b"1", "/set/k=2/old": b"2", "/set/k=3/old": b"3"}
+
+    def replace() -> None:
+        fs.rm("/set/k=1/old")
+        fs.rm("/set/k=2", recursive=True)
+        fs.rm_file("/set/k=3/old")
+        fs.rmdir("/set/k=3")
+        assert (fs.find("/set"), fs.exists("/set/k=2"), fs.exists("/set/k=3")) == ([], False, False)
+        fs.pipe({"/set/k=1/old": b"again", "/set/k=2/new": b"new", "/set/k=4/dropped": b""})
+        fs.rm("/set/k=4", recursive=True)
+
+    fs.pipe(old)
+    with suppress(KeyError), fs.transaction:
+        replace()
+        fs.rm("/", recursive=True)
+        raise KeyError
+    assert fs.cat(fs.find("/set")) == old
+    with fs.transaction:
+        replace()
+    assert fs.cat(fs.find("/set")) == {"/set/k=1/old": b"again", "/set/k=2/new": b"new"}
+
+
+def test_a_transaction_covers_all_filesystems_that_its_thread_has_of_the_volume(url: str) -> None:
+    def abort(fs: VolumeFileSystem, **options: object) -> None:
+        with suppress(KeyError), fs.transaction:
+            with fsspec.open(f"{url}/table", "wb", **options) as file:
+                file.write(b"new")
+            raise KeyError
+
+    fs = fsspec.url_to_fs(url)[0]
+    fs.pipe("/table", b"old")
+    abort(fs, auto_mkdir=False)
+    (worker := threading.Thread(target=abort, args=(fs,))).start()
+    worker.join()
+    assert fs.cat(fs.find("/")) == {"/table": b"old"}
+
+
+def test_a_transaction_of_a_function_is_a_part_of_that_of_its_caller(fs: VolumeFileSystem) -> None:
+    def save(path: str, fails: bool = False) -> None:
+        with fs.transaction:
+            fs.pipe(path, b"new")
+            if fails:
+                raise KeyError
+
+    with suppress(KeyError), fs.transaction:
+        save("/inner")
+        fs.pipe("/outer", b"new")
+        raise KeyError
+    assert fs.find("/") == []
+    with fs.transaction:
+        save("/inner")
+        with suppress(KeyError):
+            save("/failed", fails=True)
+        fs.pipe("/outer", b"new")
+    assert fs.find("/") == ["/inner", "/outer"]
+
+
+def test_a_transaction_moves_and_copies_no_old_bytes(fs: VolumeFileSystem) -> None:
+    fs.pipe("/stage/table", b"old")
+    with fs.transaction:
+        fs.pipe("/stage/table", b"new")
+        for attempt in (lambda: fs.cp("/stage/table", "/copy"), lambda: fs.mv("/stage", "/live")):
+            with pytest.raises(OSError, match="move or copy it after that"):
+                attempt()
+    assert fs.cat(fs.find("/")) == {"/stage/table": b"new"}
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP], ids=lambda number: number.name)
+def test_ctrl_c_waits_for_the_last_file_of_a_transaction(
+    fs: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
+    def commit(held: Held, usual=Held.commit) -> None:
+        usual(held)
+        if held.path == "/a":
+            signal.raise_signal(number)
+
+    monkeypatch.setattr(Held, "commit", commit)
+    usual = signal.signal(number, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt), fs.transaction:
+            [fs.pipe(path, b"new") for path in ("/a", "/b")]
+        assert signal.getsignal(number) is signal.default_int_handler
+    finally:
+        signal.signal(number, usual)
+    assert fs.find("/") == ["/a", "/b"]
+
+
+def test_a_transaction_has_what_a_forgotten_file_held(fs: VolumeFileSystem) -> None:
+    with fs.transaction, pytest.warns(ResourceWarning):
+        fs.open("/a", "w").write("text")
+    assert (fs.cat("/a"), fs.find("/")) == (b"text", ["/a"])
+
+
+def test_a_transaction_holds_back_whole_files_and_refuses_what_it_cannot_take_back(
+    fs: VolumeFileSystem, tmp_path: Path
+) -> None:
+    fs.pipe({"/a": b"old", "/b": b"old"})
+    (tmp_path / "new").write_bytes(b"new")
+
+    def write() -> None:
+        fs.pipe("/a", b"new")
+        fs.put(str(tmp_path / "new"), "/d/put")
+        fs.cp("/b", "/copy")
+        fs.write_text("/text", "new")
+        fs.touch("/b")
+        with pytest.raises(FileExistsError):
+            fs.pipe("/a", b"newer", mode="create")
+
+    before = fs.cat("/", recursive=True, on_error="omit")
+    with pytest.raises(KeyError), fs.transaction:
+        write()
+        for mode in ("r+b", "r+"):
+            with pytest.raises(OSError, match="transaction could not take that back") as caught:
+                fs.open("/a", mode)
+            assert caught.value.errno == errno.EOPNOTSUPP
+        raise KeyError
+    assert fs.cat("/", recursive=True, on_error="omit") == before
+    with fs.transaction:
+        write()
+    assert fs.cat("/", recursive=True, on_error="omit") == {
+        "/a": b"new",
+        "/b": b"",
+        "/copy": b"old",
+        "/d/put": b"new",
+        "/text": b"new",
+    }
+
+
+def test_a_transaction_goes_on_without_a_file_that_could_not_be_opened(fs: VolumeFileSystem) -> None:
+    fs.pipe("/a", b"old")
+    with fs.transaction:
+        for path, mode in (("/a/below", "wb"), ("/a", "xb")):
+            with pytest.raises((NotADirectoryError, FileExistsError)):
+                fs.open(path, mode)
+        fs.pipe("/b", b"new")
+    assert {path: fs.cat(path) for path in fs.find("/")} == {"/a": b"old", "/b": b"new"}
+
+
+def test_a_transaction_adds_to_a_file_and_keeps_what_was_there(fs: VolumeFileSystem) -> None:
+    fs.pipe("/a", b"old")
+    with fs.transaction:
+        for path in ("/a", "/new/" + "ü" * 125):
+            with fs.open(path, "ab") as file:
+                file.write(b" new")
+        with fs.volume.open("/a", "ab") as another:
+            another.write(b" from another program")
+        with pytest.raises(FileExistsError, match="File exists: '/a'"):
+            fs.open("/a", "xb")
+        with pytest.raises(IsADirectoryError):
+            fs.open("/new", "wb")
+
+    assert list(fs.cat("/", recursive=True, on_error="omit").values()) == [b"old from another program new", b" new"]
+
+
+def test_a_volume_that_cannot_answer_is_not_empty(tmp_path: Path) -> None:
+    """zarr would make a new array, and `get` would copy half a tree."""
+    spec = f"""
+volume brick
+  type storage/memory
+end-volume
+volume broken
+  type debug/error-gen
+  option failure 100
+  option error-no EIO
+  option trigger-file {tmp_path}/broken
+  subvolumes brick
+end-volume
+"""
+    fs = fsspec.filesystem("volgraph", spec=spec)
+    fs.pipe("/d/f", b"text")
+    Path(tmp_path / "broken").touch()
+    looks: list[Callable[[], object]] = [
+        lambda: fs.isfile("/d/f"),
+        lambda: fs.isdir("/d"),
+        lambda: fs.exists("/d/f"),
+        lambda: list(fs.walk("/")),
+        lambda: fs.find("/d"),
+        lambda: fs.glob("/d/*"),
+        lambda: fs.du("/d"),
+        lambda: fs.get("/d", str(tmp_path / "got"), recursive=True),
+        lambda: list(fs.get_mapper("/d")),
+        lambda: "f" in fs.get_mapper("/d"),
+    ]
+    for look in looks:
+        with pytest.raises(OSError, match="Input/output error"):
+            look()
+    Path(tmp_path / "broken").unlink()
+
+    assert fs.find("/d") == ["/d/f"]
+    assert (fs.isfile("/none"), fs.isdir("/d/f/below"), fs.find("/none"), list(fs.walk("/none", 1))) == (
+        False,
+        False,
+        [],
+        [],
+    )
+    fs.close()
+
+
+def test_symlinks_to_directories_are_followed_but_not_in_circles(fs: VolumeFileSystem, tmp_path: Path) -> None:
+    fs.pipe({"/d/old/f": b"text"})
+    for target, path in ((".", "/d/self"), ("circle", "/d/circle"), ("..", "/d/up"), ("old", "/d/new"), ("d", "/e")):
+        fs.volume.symlink(target, path)
+    fs.get("/d/old", str(tmp_path / "got"), recursive=True)
+    fs.get("/d/new", str(tmp_path / "got too"), recursive=True)
+
+    assert fs.find("/d") == ["/d/circle", "/d/new/f", "/d/old/f", "/d/self", "/d/up/d", "/d/up/e"]
+    assert {path for path, _, _ in fs.walk("/d")} == {"/d", "/d/new", "/d/old", "/d/up"}
+    assert fs.glob("/**/f") == ["/d/new/f", "/d/old/f", "/e/new/f", "/e/old/f"]
+    assert [each.read_bytes() for each in tmp_path.rglob("f")] == [b"text"] * 2
+
+
+def test_a_walk_is_that_of_the_local_filesystem(fs: VolumeFileSystem, tmp_path: Path) -> None:
+    """Also where there is no such directory, and where the caller takes names out."""
+    local = fsspec.filesystem("file")
+    tops = [(fs, "/top"), (local, f"{tmp_path}/top")]
+    for each, top in tops:
+        each.makedirs(f"{top}/a/b/c")
+        each.makedirs(f"{top}/empty")
+        each.pipe({f"{top}/f": b"text", f"{top}/a/b/g": b"text"})
+
+    def pruned(each: AbstractFileSystem, top: str) -> list[object]:
+        steps = []
+        for step in each.walk(top):
+            steps.append(step)
+            if "b" in step[1]:
+                step[1].remove("b")
+        return steps
+
+    errors: list[OSError] = []
+    walks: list[Callable[[AbstractFileSystem, str], object]] = [
+        *[
+            lambda each, top, options=options, path=path: list(each.walk(top + path, **options))
+            for path in ("", "/", "/a", "/f", "/none", "/f/below")
+            for options in (
+                {},
+                {"topdown": False},
+                {"maxdepth": 1},
+                {"maxdepth": 2, "topdown": False},
+                {"on_error": errors.append},
+            )
+        ],
+        pruned,
+        lambda each, top: [(path, list(dirs), list(files)) for path, dirs, files in each.walk(top, detail=True)],
+    ]
+    for walk in walks:
+        ours, theirs = (
+            sorted((path.removeprefix(top), sorted(dirs), sorted(files)) for path, dirs, files in walk(each, top))
+            for each, top in tops
+        )
+        assert ours == theirs
+    assert [type(error) for error in errors] == [FileNotFoundError, FileNotFoundError] + [NotADirectoryError] * 2
+    for each, top in tops:
+        with pytest.raises(FileNotFoundError):
+            list(each.walk(f"{top}/none", on_error="raise"))
+
+
+def test_links_and_permissions_are_those_of_the_local_filesystem(fs: VolumeFileSystem, tmp_path: Path) -> None:
+    answers = []
+    for each, top in ((fs, "/top"), (fsspec.filesystem("file"), f"{tmp_path}/top")):
+        each.makedirs(f"{top}/d")
+        each.pipe(f"{top}/f", b"text")
+        each.link(f"{top}/f", f"{top}/d/hard")
+        each.symlink(f"{top}/f", f"{top}/d/soft")
+        each.symlink(f"{top}/none", f"{top}/d/dangling")
+        each.chmod(f"{top}/d/hard", 0o640)
+        for wrong in (
+            lambda each=each, top=top: each.link(f"{top}/none", f"{top}/new"),
+            lambda each=each, top=top: each.symlink(f"{top}/f", f"{top}/none/new"),
+            lambda each=each, top=top: each.chmod(f"{top}/none", 0o640),
+        ):
+            with pytest.raises(FileNotFoundError):
+                wrong()
+        with pytest.raises(FileExistsError):
+            each.symlink(f"{top}/f", f"{top}/d/hard")
+        paths = [f"{top}/{name}" for name in ("f", "d/hard", "d/soft", "d/dangling", "none", "f/below")]
+        answers.append(
+            (
+                [(each.islink(path), each.lexists(path), each.exists(path)) for path in paths],
+                [(oct(info["mode"]), info["nlink"], info["size"]) for info in map(each.info, paths[:3])],
+                each.info(paths[2])["destination"].removeprefix(top),
+            )
+        )
+
+    assert answers[0] == answers[1]
+
+
+def test_a_copy_makes_the_folders_above_a_new_local_file(fs: VolumeFileSystem, tmp_path: Path) -> None:
+    """As that of most filesystems of fsspec, and as `get`."""
+    fs.pipe("/f", b"text")
+    fs.get_file("/f", f"{tmp_path}/new/folder/f")
+    with pytest.raises(FileNotFoundError):
+        fs.get_file("/none", f"{tmp_path}/other/f")
+
+    assert (tmp_path / "new/folder/f").read_bytes() == b"text"
+    assert os.listdir(tmp_path) == ["new"]
+
+
+def test_a_copy_that_breaks_off_leaves_no_half_file(tmp_path: Path) -> None:
+    """Only a file that was there before stays, under the name that it had."""
+    spec = f"""
+volume brick
+  type storage/memory
+end-volume
+volume broken
+  type debug/error-gen
+  option failure 50
+  option enable readv,writev
+  option trigger-file {tmp_path}/broken
+  subvolumes brick
+end-volume
+"""
+    fs = fsspec.filesystem("volgraph", spec=spec)
+    data = bytes(5 << 20)
+    fs.pipe({"/large": data, "/old": b"old"})
+    for name in ("large", "old"):
+        (tmp_path / name).write_bytes(data)
+    (tmp_path / "broken").touch()
+    for copy in (
+        lambda name: fs.get("/large", str(tmp_path / name)),
+        lambda name: fs.put(str(tmp_path / "large"), f"/{name}"),
+        lambda name: fs.cp("/large", f"/{name}"),
+        lambda name: fs.pipe_file(f"/{name}", data),
+    ):
+        for name in ("new", "old"):
+            with pytest.raises(OSError, match="Input/output error"):
+                copy(name)
+    (tmp_path / "broken").unlink()
+
+    assert sorted(fs.ls("/", detail=False)) == ["/large", "/old"]
+    assert sorted(os.listdir(tmp_path)) == ["large", "old"]
+    fs.close()
+
+
+def test_a_file_that_took_the_place_of_a_half_one_stays(fs: VolumeFileSystem, tmp_path: Path) -> None:
+    fs.pipe("/f", b"text")
+
+    class Replacing(fsspec.Callback):
+        def relative_update(self, inc: int = 1) -> None:
+            os.replace(tmp_path / "other", tmp_path / "got")
+            raise InterruptedError
+
+    (tmp_path / "other").write_bytes(b"other")
+    with pytest.raises(InterruptedError):
+        fs.get_file("/f", str(tmp_path / "got"), callback=Replacing())
+
+    async def replaced() -> None:
+        async with fs._copying_to("/put", 0):
+            await fs._vol.rename("/f", "/put")
+            raise InterruptedError
+
+    with pytest.raises(InterruptedError):
+        fs.volume._wait(replaced)
+
+    assert (tmp_path / "got").read_bytes() == b"other"
+    assert fs.cat("/put") == b"text"
+
+
+SLOW = """
+volume brick
+  type storage/memory
+end-volume
+volume slow
+  type debug/delay-gen
+  option delay-percentage 100
+  option delay-duration 20000
+  option enable unlink,writev
+  subvolumes brick
+end-volume
+"""
+
+
+def interrupted(call: Callable[[], object]) -> None:
+    threading.Timer(0.2, lambda: os.kill(os.getpid(), signal.SIGINT)).start()
+    with pytest.raises(KeyboardInterrupt):
+        call()
+
+
+def test_an_interrupt_ends_the_work_and_not_only_the_wait(tmp_path: Path) -> None:
+    fs = fsspec.filesystem("volgraph", spec=SLOW)
+    fs.pipe({f"/d/{number}": b"" for number in range(200)})
+    interrupted(lambda: fs.rm("/d", recursive=True))
+    left = fs.find("/d")
+    time.sleep(0.2)
+    assert fs.find("/d") == left != []
+
+    with open(tmp_path / "large", "wb") as file:
+        file.truncate(200 << 20)
+    interrupted(lambda: fs.put(f"{tmp_path}/large", "/large"))
+    deadline = time.monotonic() + 30
+    while fs.exists("/large"):
+        assert time.monotonic() < deadline, "a copy that was interrupted stays"
+        time.sleep(0.01)
+    fs.close()
+
+
+def test_an_interrupt_leaves_no_file_that_was_just_being_made() -> None:
+    fs = fsspec.filesystem("volgraph", spec=SLOW.replace("20000", "500000").replace("unlink,writev", "create"))
+
+    def hold_back() -> None:
+        with fs.transaction:
+            fs.open("/f", "wb")
+
+    for call in (hold_back, lambda: fs.pipe("/f", b"text")):
+        interrupted(call)
+        time.sleep(1)
+        assert fs.ls("/") == []
+    fs.close()
+
+
+def test_a_transaction_holds_back_nothing_that_other_threads_write(url: str) -> None:
+    begun, written = threading.Event(), threading.Event()
+
+    def break_off() -> None:
+        with pytest.raises(ZeroDivisionError), fsspec.url_to_fs(url)[0].transaction:
+            with fsspec.open(f"{url}/half", "w") as file:
+                file.write("half of it")
+            begun.set()
+            written.wait(30)
+            raise ZeroDivisionError
+
+    thread = threading.Thread(target=break_off)
+    thread.start()
+    assert begun.wait(30)
+    with fsspec.open(f"{url}/orders", "w") as file:
+        file.write("mine")
+    fs, _ = fsspec.url_to_fs(url)
+    assert fs.cat("/orders") == b"mine"
+    with fs.transaction, fs.open("/table", "wb") as file:
+        file.write(b"whole")
+    written.set()
+    thread.join()
+
+    assert fs.ls("/", detail=False) == ["/orders", "/table"]
+    assert fs.cat("/table") == b"whole"
+
+
+def test_a_transaction_that_did_not_end_is_taken_back_by_the_next_one(fs: VolumeFileSystem) -> None:
+    fs.transaction.__enter__()  # and an interrupt comes at the first line of `__exit__`
+    with fs.open("/f", "wb") as file:
+        file.write(b"text")
+    with fs.transaction:
+        pass
+    assert fs.ls("/") == []
+
+
+def test_a_file_in_conflict_names_the_command_that_tells_more(url: str) -> None:
+    """A bare "Input/output error" would mean that the disk is dying."""
+    for name in "ab":
+        Path(name, "f").write_text(f"text of {name}")
+    fs, _ = fsspec.url_to_fs(f"{url}/")
+    fs.volume.heal(verify=True)
+    for call in (lambda: fs.cat("/f"), lambda: fs.pipe("/f", b"new"), lambda: fs.rm("/f")):
+        with pytest.raises(OSError, match=r"the copies differ: volgraph heal --info /.*/mirror\.vol") as caught:
+            call()
+        assert (caught.value.errno, caught.value.filename) == (errno.EIO, "/f")
+        assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)  # as a pool of processes does
+    with pytest.raises(OSError, match="the copies differ") as caught, fs.transaction:
+        fs.rm("/f")
+    assert "/f is not removed" in caught.value.__notes__[-1]
+    assert [Path(name, "f").read_text() for name in "ab"] == ["text of a", "text of b"]
+
+
+# --- a spec that is edited -------------------------------------------------------------------------------------------
+
+
+def test_an_edited_spec_is_followed_and_open_files_go_on(url: str) -> None:
+    for name in "cd":
+        os.mkdir(name)
+    spec = Path("mirror.vol")
+    text = spec.read_text()
+    fs, _ = fsspec.url_to_fs(f"{url}/")
+    with fs.open("/open", "wb") as file, fs.transaction:
+        with fs.open("/held", "wb") as held:
+            held.write(b"text")
+        spec.write_text(text.replace("/a\n", "/c\n").replace("/b\n", "/d\n"))
+        fs.pipe("/new", b"text")
+        file.write(b"text")
+    spec.touch()
+    fs.pipe("/newer", b"text")
+
+    assert [sorted(set(os.listdir(name)) - {".glusterfs"}) for name in "abcd"] == [
+        *[["held", "open"]] * 2,
+        *[["new", "newer"]] * 2,
+    ]
+    with volgraph.open_sync("mirror.vol") as same:
+        assert sorted(same.listdir("/")) == ["new", "newer"]
+
+
+def test_a_spec_that_means_the_same_keeps_its_volume(url: str) -> None:
+    """A new one would not know which copy is behind."""
+    spec = Path("mirror.vol")
+    text = spec.read_text()
+    fs, _ = fsspec.url_to_fs(f"{url}/")
+    volume = fs.volume
+    for same in (text, f"# b is being repaired\n{text}", text.replace("\n", "\n\n  ")):
+        Path("saved").write_text(same)
+        os.replace("saved", spec)
+        assert fs.volume is volume
+    spec.write_text(text[:20])
+    with pytest.raises(volgraph.SpecError):
+        fs.exists("/f")
+    spec.write_text(text)
+    assert (fs.volume is volume, fs.exists("/f")) == (True, False)
+    edit(spec)
+    assert fs.volume is not volume
+
+
+def edit(spec: Path) -> None:
+    """It means the same disks, and another graph."""
+    old, new = "type cluster/afr", "type cluster/afr\n  option read-subvolume b"
+    text = spec.read_text()
+    spec.write_text(text.replace(new, old) if new in text else text.replace(old, new))
+
+
+def test_an_edited_spec_that_needs_disks_of_open_files_names_them_and_what_helps(url: str) -> None:
+    spec = Path("mirror.vol")
+    fs, _ = fsspec.url_to_fs(f"{url}/")
+    with fs.open("/f", "wb") as file:
+        edit(spec)
+        with pytest.raises(OSError, match=r"still uses for /f\. Close the files first, .*fs\.close\(\)") as caught:
+            fs.exists("/f")
+        file.write(b"text")
+
+    assert (caught.value.errno, caught.value.filename) == (errno.EBUSY, str(spec.absolute()))
+    assert fs.cat("/f") == b"text"
+    edit(spec)
+    with fs.open("/f") as file:
+        edit(spec)
+        fs.close()
+        assert fs.cat("/f") == b"text"
+    spec.unlink()
+    assert fs.cat("/f") == b"text"
+
+
+@pytest.mark.filterwarnings("ignore:unclosed")
+def test_an_edited_spec_is_followed_though_files_were_dropped_without_a_close(url: str) -> None:
+    """pandas drops those of parquet so, and the user of a notebook has no file to close."""
+    frame = pandas.DataFrame({"a": [1, 2]})
+    fs, _ = fsspec.url_to_fs(f"{url}/")
+
+    def drop(mode: str) -> None:
+        fs.open("/f", mode).write(b"text") if mode == "wb" else fs.open("/f").read()
+
+    def drop_circle() -> None:
+        circle: list[object] = [fs.open("/f")]
+        circle.append(circle)
+
+    frame.to_parquet(f"{url}/t")
+    for use in (lambda: pandas.read_parquet(f"{url}/t"), lambda: drop("wb"), lambda: drop("rb"), drop_circle):
+        use()
+        edit(Path("mirror.vol"))
+        assert pandas.read_parquet(f"{url}/t").equals(frame)
+    assert fs.cat("/f") == b"text"
+
+
+# --- loops, threads and processes ------------------------------------------------------------------------------------
+
+
+def test_coroutines_run_in_any_loop_over_one_graph(url: str) -> None:
+    async def use(name: str) -> None:
+        fs = fsspec.filesystem("volgraph", spec="mirror.vol", asynchronous=True)
+        await fs._pipe({f"/{name}/{number}": b"text" for number in range(5)})
+        assert len(await fs._find(f"/{name}")) == 5
+        async with await fs.open_async(f"/{name}/0") as file:
+            assert await file.read(2) + await file.read() == b"text"
+        async with await fs.open_async(f"/{name}/new/file", "wb") as file:
+            await file.write(b"text")
+        assert await fs._cat([f"/{name}/1", f"/{name}/new/file"]) == {
+            f"/{name}/1": b"text",
+            f"/{name}/new/file": b"text",
+        }
+
+    users = [threading.Thread(target=lambda name=name: asyncio.run(use(name))) for name in "xyz"]
+    for user in users:
+        user.start()
+    for user in users:
+        user.join()
+
+    fs = fsspec.filesystem("volgraph", spec="mirror.vol")
+    assert len(fs.find("/")) == 18
+    with volgraph.open_sync("mirror.vol") as same:
+        assert sorted(same.listdir("/")) == ["x", "y", "z"]
+
+
+def test_a_filesystem_and_a_file_that_is_read_are_pickled(url: str) -> None:
+    fs, _ = fsspec.url_to_fs(f"{url}/")
+    fs.pipe("/f", b"0123456789")
+    with fs.open("/f") as file:
+        file.read(4)
+        with pickle.loads(pickle.dumps(file)) as copied:
+            assert (copied.read(), copied.size) == (b"456789", 10)
+    assert pickle.loads(pickle.dumps(fs)) is fs
+    assert fsspec.AbstractFileSystem.from_json(fs.to_json()) is fs
+
+
+def test_a_closed_filesystem_frees_the_disks_and_opens_again(url: str) -> None:
+    fs, _ = fsspec.url_to_fs(f"{url}/")
+    fs.pipe("/f", b"text")
+
+    async def other_owner() -> bytes:
+        async with volgraph.open("mirror.vol") as vol:
+            return await vol.read_bytes("/f")
+
+    with pytest.raises(OSError, match=r"on another event loop: open both with .* or let `volgraph keep .*") as caught:
+        asyncio.run(other_owner())
+    assert caught.value.errno == errno.EBUSY
+    fs.close()
+    assert asyncio.run(other_owner()) == b"text"
+    assert fs.cat("/f") == b"text"
+
+
+CHILD = """
+import fsspec, os, sys
+fs = fsspec.filesystem("volgraph", spec="mirror.vol")
+fs.pipe("/f", b"text")
+pid = os.fork()
+if not pid:
+    for each in (fs, fsspec.filesystem("volgraph", spec="mirror.vol")):
+        try:
+            print(each.cat("/f"), flush=True)
+        except OSError as error:
+            print(error, flush=True)
+    sys.exit()
+os.waitpid(pid, 0)
+file = fs.open("/left-open", "wb")
+file.write(b"held")
+"""
+
+
+def test_a_forked_process_uses_the_disks_of_its_parent(url: str, tmp_path: Path) -> None:
+    """And a program that ends with an open file neither waits nor loses what that holds."""
+    done = subprocess.run([sys.executable, "-W", "ignore", "-c", CHILD], capture_output=True, text=True, timeout=60)
+
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.splitlines() == ["b'text'"] * 2
+    assert (tmp_path / "a/left-open").read_bytes() == b"held"
+
+
+UNCLOSED = """
+import fsspec, io, volgraph
+kept = []
+for mode, compression in (("w", None), ("wb", None), ("w", "gzip"), ("w", "bz2"), ("wb", "gzip")):
+    file = fsspec.open(f"volgraph://mirror.vol:/{mode}-{compression}", mode, compression=compression).open()
+    file.write("abc" if mode == "w" else b"abc")
+    kept.append(file)
+own = io.TextIOWrapper(io.BufferedWriter(volgraph.connect_sync("mirror.vol").open("/own", "w")))
+own.write("abc")
+"""
+
+
+def test_a_program_that_ends_without_a_close_loses_nothing_of_text_or_compressed_files(url: str) -> None:
+    done = subprocess.run([sys.executable, "-c", UNCLOSED], capture_output=True, text=True, timeout=60)
+
+    assert (done.returncode, done.stderr) == (0, "")
+    assert Path("a/w-None").read_bytes() == Path("a/wb-None").read_bytes() == Path("a/own").read_bytes() == b"abc"
+    assert gzip.decompress(Path("a/w-gzip").read_bytes()) == gzip.decompress(Path("a/wb-gzip").read_bytes()) == b"abc"
+    assert bz2.decompress(Path("a/w-bz2").read_bytes()) == b"abc"
+
+
+def test_nothing_else_imports_fsspec() -> None:
+    code = "import sys, volgraph; volgraph.connect_sync; print('fsspec' in sys.modules)"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+
+    assert done.stdout.strip() == "False"
+
+
+def test_a_spec_that_is_missing_is_not_taken_for_a_missing_file(url: str) -> None:
+    """pyarrow and zarr would name only the path in the volume."""
+    import pyarrow.dataset
+    import zarr
+
+    wrong = url.replace(".vol", "s.vol")
+    spec = wrong.removeprefix("volgraph://").removesuffix(":")
+    attempts: tuple[Callable[[], object], ...] = (
+        lambda: fsspec.filesystem("volgraph", spec=spec).exists("/f"),
+        lambda: pyarrow.dataset.dataset("/f", filesystem=fsspec.filesystem("volgraph", spec=spec)),
+        lambda: zarr.open(f"{wrong}/f.zarr", mode="r"),
+    )
+    for attempt in attempts:
+        with pytest.raises(OSError, match=r"No such spec \(is .*\.vol meant\?\)"):
+            attempt()
+
+
+@pytest.mark.parametrize("text", ["mirror.vol:/", "volgraph://mirror.vol:/photos"])
+def test_a_url_in_place_of_a_spec_is_told_the_spec(text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("mirror.vol").write_text(MEMORY)
+    with pytest.raises(FileNotFoundError, match=r"is mirror\.vol meant\?"):
+        volgraph.connect_sync(text)

@@ -1,0 +1,290 @@
+"""volgraph.open with a spec, a file or translators; and its errors."""
+
+import errno
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import anyio
+import attrs
+import pytest
+
+import volgraph
+from volgraph import SpecError, Translator
+from volgraph.graph import EVERYTHING, ChildDown, ChildUp, Event, ParentUp
+from volgraph.graph import options as kinds
+from volgraph.translators import Afr, Memory, PassThrough, Posix
+
+pytestmark = pytest.mark.anyio
+
+ONE = "volume m\n  type storage/memory\nend-volume\n"
+TWO = ONE + "volume n\n  type storage/memory\nend-volume\n"
+
+
+@attrs.define(eq=False)
+class Slow(Translator):
+    """A leaf that says up, down or nothing, when the test wants it."""
+
+    children_allowed = (0, 0)
+    leaf_capabilities = EVERYTHING
+    says: str = volgraph.option(kinds.text, default="nothing")
+
+    def notify(self, event: Event) -> None:
+        if isinstance(event, ParentUp):
+            if self.says == "up":
+                self.rise(ChildUp(self))
+            elif self.says != "nothing":
+                self.rise(ChildDown(self, self.says))
+
+
+async def test_a_path_a_spec_and_a_translator_open_alike(tmp_path: Path, anyio_backend: str) -> None:
+    (tmp_path / "one.vol").write_text(ONE)
+    (tmp_path / "one.yaml").write_text(volgraph.parse(ONE).to_yaml())
+    path = tmp_path / "one.vol"
+    sources = (str(path), bytes(path), tmp_path / "one.yaml", volgraph.parse(ONE), Memory("m"))
+    for source in sources:
+        async with volgraph.open(source) as vol:
+            await vol.write_bytes("/f", b"x")
+            assert (vol.graph.top.name, await vol.listdir("/")) == ("m", ["f"])
+
+
+async def test_a_spec_opens_any_number_of_times_and_a_translator_once(anyio_backend: str) -> None:
+    spec, node = volgraph.parse(ONE), Memory("m")
+    async with volgraph.open(spec), volgraph.open(spec):
+        pass
+    async with volgraph.open(node):
+        pass
+    with pytest.raises(OSError) as caught:
+        async with volgraph.open(node):
+            pass
+
+    assert caught.value.errno == errno.EBUSY
+
+
+async def test_top_params_types_and_dialect_reach_the_spec(anyio_backend: str) -> None:
+    class Mine(Translator):
+        pass
+
+    spec = volgraph.parse(TWO + "volume top\n  type my/own\n  subvolumes n\nend-volume\n")
+    async with volgraph.open(spec, top="m", types={"my/own": Mine}) as vol:
+        assert [node.name for node in vol.graph.nodes] == ["m"]
+    async with volgraph.open(spec, types={"my/own": Mine}) as vol:
+        assert isinstance(vol.graph.top, Mine)
+
+
+async def test_params_fill_a_spec_that_is_loaded(tmp_path: Path, anyio_backend: str) -> None:
+    (tmp_path / "p.vol").write_text("volume m\n  type storage/memory\n  option size-limit ${size}\nend-volume\n")
+    for size in ("1MB", 1 << 20):
+        async with volgraph.open(tmp_path / "p.vol", params={"size": size}) as vol:
+            assert vol.graph.top.size_limit == 1 << 20  # type: ignore[attr-defined]
+    with pytest.raises(SpecError, match="size"):
+        async with volgraph.open(tmp_path / "p.vol"):
+            pass
+
+
+async def test_a_caller_s_own_error_comes_out_as_it_is(anyio_backend: str) -> None:
+    with pytest.raises(KeyError):
+        async with volgraph.open(Memory("m")):
+            raise KeyError("mine")
+
+
+@pytest.mark.both_loops
+async def test_a_time_limit_around_a_volume_ends_it_in_order(anyio_backend: str) -> None:
+    with anyio.CancelScope() as scope:
+        async with volgraph.open(Memory("m")) as vol:
+            file = await vol.open("/f", "wb")
+            scope.deadline = anyio.current_time() + 0.01
+            await anyio.sleep_forever()
+
+    assert scope.cancelled_caught
+    assert file.closed
+
+
+@pytest.mark.both_loops
+async def test_open_returns_when_every_child_has_spoken_and_goes_on_without_one_that_is_down(
+    anyio_backend: str,
+) -> None:
+    top = Afr("mirror", (Memory("near"), Slow("far", says="no route")), known_children=False)
+    with anyio.fail_after(5):
+        async with volgraph.open(top, wait=60) as vol:
+            await vol.write_bytes("/f", b"one copy")
+            assert vol.status().children[1].reason == "no route"
+
+
+async def test_a_new_mirror_opens_only_with_every_child_and_says_which_one_is_missing(anyio_backend: str) -> None:
+    with pytest.raises(OSError) as caught:
+        async with volgraph.open(Afr("mirror", (Memory("near"), Slow("far", says="no route")))):
+            pass
+
+    assert caught.value.errno == errno.ENOTCONN
+    assert "far: no route" in str(caught.value)
+    assert "a new mirror needs every child: far down" in str(caught.value)
+
+
+async def test_a_top_that_is_down_is_an_error_that_names_each_cause(anyio_backend: str) -> None:
+    top = Afr("mirror", (Slow("a", says="no such directory"), Slow("b", says="connection refused")))
+    with pytest.raises(OSError) as caught:
+        async with volgraph.open(top, wait=60):
+            pass
+
+    assert caught.value.errno == errno.ENOTCONN
+    assert "mirror is not up" in str(caught.value)
+    assert "a: no such directory" in str(caught.value)
+    assert "b: connection refused" in str(caught.value)
+
+
+async def test_silence_is_waited_for_and_then_named(anyio_backend: str) -> None:
+    with pytest.raises(OSError, match=r"quiet: no answer in 0\.01 s") as caught:
+        async with volgraph.open(PassThrough("top", (Slow("quiet"),)), wait=0.01):
+            pass
+
+    assert caught.value.errno == errno.ENOTCONN
+
+
+async def test_nodes_made_in_python_are_checked_as_a_spec_is(anyio_backend: str) -> None:
+    with pytest.raises(SpecError, match="does not take 2 children"):
+        async with volgraph.open(PassThrough("top", (Memory("a"), Memory("b")))):
+            pass
+
+
+async def test_nodes_made_in_python_have_names_of_their_own(anyio_backend: str) -> None:
+    child = Memory("a")
+    for children, told in (((Memory("a"), Memory("a")), "several nodes are called 'a'"), ((child, child), "twice")):
+        with pytest.raises(SpecError, match=told):
+            async with volgraph.open(Afr("mirror", children)):
+                pass
+
+
+async def test_a_volume_without_copies_has_nothing_to_decide(anyio_backend: str) -> None:
+    async with volgraph.open(Memory("m")) as vol:
+        with pytest.raises(OSError, match="no cluster/afr, and so no second copy") as caught:
+            await vol.heal(resolve="newest")
+        assert caught.value.errno == errno.EINVAL
+        with pytest.raises(OSError, match="no cluster/afr has a child 'm'") as caught:
+            await vol.heal(accept="m")
+        assert caught.value.errno == errno.EINVAL
+    with pytest.raises(TypeError):
+        async with volgraph.open(Memory("m"), top="n"):
+            pass
+
+
+async def test_a_missing_spec_is_an_error_with_its_name(anyio_backend: str) -> None:
+    with pytest.raises(FileNotFoundError) as caught:
+        async with volgraph.open("/no/such.vol"):
+            pass
+
+    assert caught.value.filename == "/no/such.vol"
+
+
+async def test_status_shows_the_graph_with_each_state(anyio_backend: str) -> None:
+    top = Afr("mirror", (Memory("a"), Slow("b", says="away")), known_children=False)
+    async with volgraph.open(top) as vol:
+        status = vol.status()
+
+    assert (status.name, status.state, [child.name for child in status.children]) == ("mirror", "up", ["a", "b"])
+    assert [(child.state, child.reason) for child in status.children] == [("up", ""), ("down", "away")]
+
+
+def test_importing_the_package_loads_no_translator_and_no_event_loop() -> None:
+    code = "import sys, volgraph; print([m for m in ('anyio', 'attrs', 'volgraph.graph') if m in sys.modules])"
+    answer = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+
+    assert answer.stdout.strip() == "[]"
+
+
+def test_every_public_name_is_there() -> None:
+    for module in (volgraph, volgraph.translators):
+        for name in module.__all__:
+            assert getattr(module, name) is not None
+        assert set(module.__all__) <= set(dir(module))
+        with pytest.raises(AttributeError):
+            module.no_such_name  # noqa: B018
+    assert volgraph.__version__[0].isdigit()
+    assert os.path.basename(volgraph.__file__) == "__init__.py"
+
+
+async def test_a_translator_without_a_name_is_refused_at_once() -> None:
+    with pytest.raises(TypeError, match="first argument of PassThrough is its name"):
+        PassThrough(Memory("m"))  # type: ignore[arg-type]
+
+
+def test_a_with_that_lacks_its_async_is_told_what_to_write() -> None:
+    with pytest.raises(TypeError, match=r"write `with volgraph.open_sync\(...\)`"), volgraph.open(Memory("m")):  # type: ignore[attr-defined]
+        pass
+
+
+async def test_what_is_taken_for_a_volume_says_how_to_get_one(anyio_backend: str) -> None:
+    with pytest.raises(AttributeError, match=r"no 'listdir' here: .*`vol = volgraph.connect_sync\(...\)`"):
+        volgraph.open_sync(Memory("m")).listdir("/")
+    with pytest.raises(AttributeError, match=r"no 'listdir' here: .*`vol = await volgraph.connect\(...\)`"):
+        volgraph.open(Memory("m")).listdir("/")
+    with pytest.raises(TypeError, match=r"cannot be awaited: .*`vol = await volgraph.connect\(...\)`"):
+        await volgraph.open(Memory("m"))
+
+
+async def test_an_async_file_says_that_it_has_bytes_only(anyio_backend: str) -> None:
+    async with volgraph.open(Memory("m")) as vol:
+        with pytest.raises(ValueError, match="async files have bytes only"):
+            vol.open("/f", "wt")
+        with pytest.raises(TypeError, match="`async with`"), vol.open("/f", "w"):  # type: ignore[attr-defined]
+            pass
+        async with vol.open("/f", "w") as file:
+            with pytest.raises(TypeError, match=r"write text.encode\(\)"):
+                await file.write("text")  # type: ignore[arg-type]
+        async with vol.open("/f", "a") as file:
+            await file.write(b"abc")
+        async with vol.open("/f", "a+") as file:
+            assert (await file.tell(), await file.read()) == (3, b"")
+
+
+async def test_two_bricks_with_one_directory_are_a_mistake_of_the_spec(anyio_backend: str, tmp_path: Path) -> None:
+    bricks = [Posix(name, directory=str(tmp_path)) for name in "ab"]
+    with pytest.raises(OSError, match=f"the directory {tmp_path} of brick 'b' is that of brick 'a'") as caught:
+        async with volgraph.open(Afr("mirror", bricks)):
+            pass
+    assert caught.value.errno == errno.EINVAL
+
+
+async def test_a_copy_that_is_kept_out_is_named_when_the_volume_is_opened(
+    anyio_backend: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """An empty folder, where a disk was mounted, looks like a copy that is there."""
+
+    def mirror() -> Afr:
+        return Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in "ab"])
+
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    async with volgraph.open(mirror()) as vol:
+        await vol.write_bytes("/f", b"text")
+    (tmp_path / "b").rename(tmp_path / "unmounted")
+    (tmp_path / "b").mkdir()
+    assert caplog.text == ""
+    async with volgraph.open(mirror()):
+        pass
+
+    (record,) = caplog.records
+    assert record.message.startswith("mirror works without b: ")
+    assert "heal --accept b" in record.message
+
+
+@pytest.mark.parametrize(("names", "may_be_old"), [("a", " (a is empty, and b may have the files)"), ("ac", "")])
+async def test_a_copy_that_is_away_is_named_when_the_volume_is_opened(
+    names: str, may_be_old: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Two copies of three have all changes: each change needs two."""
+    here = [Memory(name) for name in names]
+    async with volgraph.open(Afr("mirror", [*here, Slow("b", says="no disk")], known_children=False)):
+        pass
+
+    assert [record.message for record in caplog.records] == [f"mirror works without b: no disk{may_be_old}"]
+
+
+async def test_a_copy_that_keeps_silent_is_named_when_the_volume_is_opened(caplog: pytest.LogCaptureFixture) -> None:
+    """Such as that of a server that hangs."""
+    here = [Memory(name) for name in "ac"]
+    async with volgraph.open(Afr("mirror", [*here, Slow("b")], known_children=False), wait=0.05):
+        pass
+
+    assert [record.message for record in caplog.records] == ["mirror works without b: no answer yet"]

@@ -1,0 +1,209 @@
+"""pandas, pyarrow, zarr and dask work on a mirror of two served directories, and go on when one of them is lost."""
+
+import asyncio
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any
+
+import dask
+import dask.dataframe
+import fsspec
+import numpy
+import pandas
+import pyarrow
+import pyarrow.dataset
+import pytest
+import zarr
+import zarr.api.asynchronous
+import zarr.storage
+
+from tests.support.paths import ROOT
+from tests.support.scenarios.serving import Served, mirror_of
+from volgraph.fsspec import _volumes
+
+FRAME = pandas.DataFrame({"name": [f"n{number}" for number in range(1000)], "size": range(1000)})
+
+
+class Mirror:
+    """`url` leads to its root. `lose` kills the server of one copy, at whatever work."""
+
+    def __init__(self, folder: Path, servers: list[Served]) -> None:
+        self.folder = folder
+        self.servers = servers
+        spec = folder / "mirror.vol"
+        spec.write_text(mirror_of(*servers))
+        self.url = f"volgraph://{spec}:"
+
+    def lose(self) -> None:
+        """Twice is once."""
+        self.servers[1].kill()
+
+
+@pytest.fixture
+def mirror(tmp_path: Path) -> Iterator[Mirror]:
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    with Served.brick(tmp_path / "a") as a, Served.brick(tmp_path / "b") as b:
+        yield Mirror(tmp_path, [a, b])
+        for volume in _volumes.values():
+            volume.close()
+
+
+def test_pandas_writes_and_reads_tables_while_a_copy_is_lost(mirror: Mirror) -> None:
+    FRAME.to_parquet(f"{mirror.url}/tables/one.parquet")
+    FRAME.to_csv(f"{mirror.url}/tables/one.csv.gz", index=False)
+    rows = pandas.read_csv(f"{mirror.url}/tables/one.csv.gz", chunksize=300)
+    chunks = [next(rows)]
+    mirror.lose()
+    chunks += list(rows)
+    FRAME.to_parquet(f"{mirror.url}/tables/two.parquet")
+
+    assert pandas.concat(chunks).equals(FRAME)
+    for name in ("one", "two"):
+        assert pandas.read_parquet(f"{mirror.url}/tables/{name}.parquet", columns=["size"]).equals(FRAME[["size"]])
+    assert sorted(path.name for path in (mirror.folder / "b/tables").iterdir()) == ["one.csv.gz", "one.parquet"]
+
+
+def test_a_dataset_of_pyarrow_is_read_while_a_copy_is_lost(mirror: Mirror) -> None:
+    fs, root = fsspec.url_to_fs(f"{mirror.url}/set")
+    table = pyarrow.table({"part": [number % 4 for number in range(1000)], "size": list(range(1000))})
+    partitioning = pyarrow.dataset.partitioning(pyarrow.schema([("part", pyarrow.int64())]), flavor="hive")
+    pyarrow.dataset.write_dataset(table, root, filesystem=fs, format="parquet", partitioning=partitioning)
+    found = pyarrow.dataset.dataset(root, filesystem=fs, partitioning=partitioning)
+    batches = found.to_batches()
+    first = next(batches).num_rows
+    mirror.lose()
+
+    assert first + sum(batch.num_rows for batch in batches) == 1000
+    assert found.to_table(filter=pyarrow.dataset.field("part") == 3)["size"].to_pylist() == list(range(3, 1000, 4))
+
+
+def test_zarr_fills_an_array_while_a_copy_is_lost(mirror: Mirror) -> None:
+    numbers = numpy.arange(40_000).reshape(200, 200)
+    array = zarr.create_array(f"{mirror.url}/array", shape=numbers.shape, chunks=(50, 50), dtype=numbers.dtype)
+    array[:100] = numbers[:100]
+    mirror.lose()
+    array[100:] = numbers[100:]
+
+    assert (zarr.open_array(f"{mirror.url}/array", mode="r")[:] == numbers).all()
+
+
+def test_zarr_s_coroutines_work_in_a_loop_of_their_own(mirror: Mirror) -> None:
+    async def use() -> None:
+        fs = fsspec.filesystem("volgraph", spec=str(mirror.folder / "mirror.vol"), asynchronous=True)
+        store = zarr.storage.FsspecStore(fs, path="/array")
+        array = await zarr.api.asynchronous.create(shape=(100,), chunks=(10,), dtype="i8", store=store)
+        await array.setitem(slice(0, 50), numpy.arange(50))
+        mirror.lose()
+        await array.setitem(slice(50, 100), numpy.arange(50, 100))
+        assert (await array.getitem(slice(None)) == numpy.arange(100)).all()
+
+    asyncio.run(use())
+
+
+def test_dask_works_with_two_processes_while_a_copy_is_lost(mirror: Mirror) -> None:
+    """Each of them opens the volume anew, from the spec that the URL names."""
+    frame = dask.dataframe.from_pandas(FRAME, npartitions=4)
+    processes = ProcessPoolExecutor(2, get_context("spawn"))
+    with processes, dask.config.set(scheduler="processes", pool=processes):
+        frame.to_parquet(f"{mirror.url}/frame")
+        found = dask.dataframe.read_parquet(f"{mirror.url}/frame")
+        assert found["size"].sum().compute() == FRAME["size"].sum()
+        mirror.lose()
+        assert found["size"].sum().compute() == FRAME["size"].sum()
+        frame.to_csv(f"{mirror.url}/csv/*.csv")
+
+    assert len(fsspec.open_files(f"{mirror.url}/csv/*.csv")) == 4
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # pyarrow leaves the files of simplecache open
+def test_dask_cannot_overwrite_the_table_that_it_reads(tmp_path: Path) -> None:
+    (tmp_path / "m.vol").write_text("volume a\n  type storage/memory\nend-volume\n")
+    url = f"volgraph://{tmp_path}/m.vol:"
+    fs, _ = fsspec.url_to_fs(f"{url}/")
+    read = dask.dataframe.read_parquet
+    try:
+        dask.dataframe.from_pandas(FRAME, npartitions=2).to_parquet(f"{url}/t")
+        fs.volume.symlink("t", "/link")
+        for frame in (
+            read(f"{url}/t"),
+            read(f"{url}/t")[["size"]].assign(more=1).optimize(),
+            read(f"{url}/link"),
+            read(f"{url}/t*/*.parquet"),
+            read([f"{url}/t/part.1.parquet"]),
+            read("/t", filesystem=fs),
+            read(f"simplecache::{url}/t"),
+        ):
+            with pytest.raises((OSError, ValueError), match="Cannot overwrite a"):
+                frame.to_parquet(f"{url}/t", overwrite=True)
+        for _ in range(2):
+            read(f"{url}/t").to_parquet(f"{url}/t2", overwrite=True)
+        assert [len(pandas.read_parquet(f"{url}/{name}")) for name in ("t", "t2")] == [len(FRAME)] * 2
+    finally:
+        fs.close()
+
+
+def test_a_forked_process_opens_the_volume_anew(mirror: Mirror) -> None:
+    code = f"""
+import fsspec, os
+fs, _ = fsspec.url_to_fs("{mirror.url}/")
+fs.pipe("/f", b"parent")
+pid = os.fork()
+if not pid:
+    fs.pipe("/child", fs.cat("/f"))
+    os._exit(0)
+os.waitpid(pid, 0)
+print(fs.cat("/child"))
+"""
+
+    assert run("-W", "ignore", "-c", code) == "b'parent'\n"
+
+
+# --- what is shown to newcomers --------------------------------------------------------------------------------------
+
+
+def run(*command: str | Path, **options: Any) -> str:
+    done = subprocess.run([sys.executable, *command], capture_output=True, text=True, timeout=120, **options)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_the_lines_of_the_readme_write_both_copies(mirror_folder: Path) -> None:
+    (lines,) = re.findall(r"^```py\n(.*?)^```$", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)
+    assert len(lines.splitlines()) == 2
+    spec = (mirror_folder / "m.vol").read_text().replace("${dir}", str(mirror_folder))
+    (mirror_folder / "mirror.vol").write_text(spec)
+    before = "import pandas\ntable = pandas.DataFrame({'x': [1, 2]})\n"
+
+    assert run("-c", f"{before}{lines}\nprint(table['x'].sum())") == "3\n"
+    assert (mirror_folder / "a/table.parquet").read_bytes() == (mirror_folder / "b/table.parquet").read_bytes()
+
+
+def test_the_example_of_a_lost_disk(tmp_path: Path) -> None:
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    told = run(ROOT / "examples/pandas_mirror.py", tmp_path)
+
+    assert "1  Rome       14" in told
+    assert told.endswith("on both disks again: True\n")
+    for name in ("monday", "tuesday"):
+        assert (tmp_path / f"a/{name}.parquet").read_bytes() == (tmp_path / f"b/{name}.parquet").read_bytes()
+
+
+def test_the_example_of_a_volume_of_servers(mirror: Mirror) -> None:
+    """With a GlusterFS it is tried in tests/interop."""
+    for _ in range(2):
+        told = run(ROOT / "examples/pandas_glusterfs.py", mirror.folder / "mirror.vol", input="\n\n\n")
+        assert [f"1  Rome       14     {turn}" in told for turn in range(3)] == [True] * 3
+        mirror.lose()
+
+
+@pytest.mark.parametrize("name", ["pandas_mirror.py", "pandas_glusterfs.py"])
+def test_an_example_is_short(name: str) -> None:
+    assert len((ROOT / "examples" / name).read_text().splitlines()) <= 30
+    assert name in (ROOT / "examples/README.md").read_text()

@@ -1,0 +1,152 @@
+"""A program that says how long it waits gets a volume whose servers start meanwhile."""
+
+import re
+import threading
+import time
+
+import anyio
+import fsspec
+import pytest
+
+import volgraph
+from tests.support.protocol.simulated import PORT, both_backends, serving
+from volgraph.command import main
+from volgraph.testing.time.loop import run
+from volgraph.testing.time.network import SimNetwork
+from volgraph.testing.time.seams import simulated
+from volgraph.translators import Afr, Client, Memory, Server
+
+STARTS_AFTER = 5.0
+REFUSED = re.escape("far is not up: far: server:24007: Connection refused")
+
+
+def far(name="far"):
+    return Client(name, remote_host="server", remote_port=PORT, remote_subvolume="brick")
+
+
+def seconds_to_open(backend, source, **waiting):
+    """How long it takes to open a volume, of which the server starts later. Raises the error of `open`."""
+
+    async def main():
+        network = SimNetwork(1)
+        error = None
+
+        async def serve(stop):
+            await anyio.sleep(STARTS_AFTER)
+            async with serving(network, Memory("brick")):
+                await stop.wait()
+
+        async with anyio.create_task_group() as group:
+            start, stop = anyio.current_time(), anyio.Event()
+            group.start_soon(serve, stop)
+            try:
+                async with volgraph.open(source, seams=simulated(1, "client", network), **waiting) as volume:
+                    took = anyio.current_time() - start
+                    await volume.listdir("/")
+            except OSError as raised:
+                error, took = raised, anyio.current_time() - start
+            stop.set()
+        return took, error
+
+    return run(main, 1, backend).value
+
+
+@both_backends
+def test_it_is_open_as_soon_as_the_server_runs(backend):
+    took, error = seconds_to_open(backend, far(), wait=30)
+
+    assert error is None
+    assert STARTS_AFTER <= took < STARTS_AFTER + 1
+
+
+@both_backends
+def test_in_the_end_the_error_names_the_cause(backend):
+    took, error = seconds_to_open(backend, far(), wait=4)
+
+    assert took == pytest.approx(4, abs=0.1)
+    assert re.search(REFUSED, str(error))
+
+
+@both_backends
+def test_a_program_that_does_not_say_how_long_is_told_at_once(backend):
+    took, error = seconds_to_open(backend, far())
+
+    assert took < 1
+    assert re.search(REFUSED, str(error))
+
+
+@both_backends
+def test_a_mirror_that_is_up_without_the_server_does_not_wait_for_it(backend):
+    took, error = seconds_to_open(backend, Afr("mirror", [Memory("near"), far()], known_children=False), wait=30)
+
+    assert error is None
+    assert took < 1
+
+
+@both_backends
+def test_a_server_that_starts_and_lets_nobody_in_ends_the_wait(backend):
+    stranger = Client("far", remote_host="server", remote_port=PORT, remote_subvolume="another")
+    took, error = seconds_to_open(backend, stranger, wait=30)
+
+    assert STARTS_AFTER <= took < STARTS_AFTER + 1
+    assert "another" in str(error)
+
+
+SPEC = """volume far
+  type protocol/client
+  option remote-host 127.0.0.1
+  option remote-port {port}
+  option remote-subvolume brick
+end-volume
+"""
+
+
+@pytest.fixture
+def port_of_a_late_server(free_tcp_port, tmp_path):
+    """A server begins to listen there half a second later."""
+    (tmp_path / "net.vol").write_text(SPEC.format(port=free_tcp_port))
+    over = threading.Event()
+
+    def serve():
+        time.sleep(0.5)
+        server = Server(
+            "server",
+            [Memory("brick")],
+            listen_port=free_tcp_port,
+            bind_address="127.0.0.1",
+            auth={"brick": "*"},
+            volume_filename=str(tmp_path / "net.vol"),
+        )
+        with volgraph.open_sync(server):
+            over.wait(60)
+
+    thread = threading.Thread(target=serve)
+    thread.start()
+    yield free_tcp_port
+    over.set()
+    thread.join()
+
+
+def test_fsspec_waits(port_of_a_late_server, tmp_path):
+    fs = fsspec.filesystem("volgraph", spec=str(tmp_path / "net.vol"), wait=30)
+    try:
+        assert fs.ls("/") == []
+    finally:
+        fs.close()
+
+
+def test_a_spec_is_also_fetched_from_a_server_that_starts(port_of_a_late_server):
+    with volgraph.open_sync(f"gluster://127.0.0.1:{port_of_a_late_server}/any", wait=30) as volume:
+        assert volume.listdir("/") == []
+
+
+@pytest.mark.parametrize("command", ["ls", "status"])
+def test_a_command_waits_if_it_is_told_how_long(port_of_a_late_server, tmp_path, command, capsys):
+    assert main([command, "--wait", "30", str(tmp_path / "net.vol")]) == 0
+
+
+def test_a_command_that_is_not_told_how_long_says_at_once_that_nobody_listens(free_tcp_port, tmp_path, capsys):
+    (tmp_path / "net.vol").write_text(SPEC.format(port=free_tcp_port))
+
+    assert main(["ls", str(tmp_path / "net.vol")]) == 1
+    assert "Connection refused" in capsys.readouterr().err

@@ -1,0 +1,277 @@
+"""The owner ends or is killed while others work through it: their calls wait for the next one."""
+
+import errno
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+import volgraph
+from tests.support.attaching.scene import STRANGER, Program, command, mirror, program
+from tests.support.gluster.glusterd import lives
+from tests.support.gluster.real_gluster import wait_until
+from volgraph.attaching import next_owner, outliving
+from volgraph.graph import State
+
+
+@pytest.fixture(autouse=True)
+def _no_keeper(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Here the next owner is a program of the test, but for the tests of `volgraph keep`."""
+    monkeypatch.setattr(next_owner, "IDLE_SECONDS", 1)
+    if not request.function.__name__.startswith("test_volgraph_keep"):
+        monkeypatch.setattr(next_owner.Successor, "start", lambda self: None)
+
+
+@pytest.fixture
+def spec(tmp_path: Path) -> str:
+    return mirror(tmp_path)
+
+
+class Following:
+    """Starts the next owner half a second after it is told to."""
+
+    def __init__(self, spec: str, before: str = "") -> None:
+        self._thread = threading.Thread(target=self._start, args=(spec, before))
+        self._program: Program | None = None
+
+    def _start(self, spec: str, before: str) -> None:
+        time.sleep(0.5)
+        self._program = Program(spec, before)
+
+    def soon(self) -> None:
+        self._thread.start()
+
+    @property
+    def program(self) -> Program:
+        self._thread.join()
+        assert self._program is not None
+        return self._program
+
+
+@contextmanager
+def following(spec: str, before: str = "") -> Iterator[Following]:
+    """Enter this first: the next owner must outlive the volumes that use it."""
+    owner = Following(spec, before)
+    try:
+        yield owner
+    finally:
+        owner.program.leave()
+
+
+@pytest.mark.parametrize("killed", [True, False])
+def test_calls_wait_for_the_next_owner_and_files_stay_open(spec: str, killed: bool) -> None:
+    with (
+        following(spec) as second,
+        program(spec) as first,
+        volgraph.open_sync(spec) as vol,
+        vol.open("/f", "w+b") as file,
+    ):
+        file.write(b"abc")
+        (first.kill if killed else first.end)()
+        second.soon()
+        assert vol.listdir("/") == ["f", "hello"]
+        file.write(b"def")
+        assert second.program.tell("vol.read_bytes('/f')") == "b'abcdef'"
+
+
+HEALS_LATE = """
+from volgraph.translators.cluster.afr.healing.crawl import Crawler
+Crawler.wake = lambda self: None
+"""
+
+
+def test_clients_see_no_change_that_is_still_to_be_healed(spec: str, tmp_path: Path) -> None:
+    """The owner is killed when it has written to one copy only."""
+    with program(spec) as first:
+        first.tell("globals().update(file=vol.open('/f', 'wb', buffering=0)) or file.write(b'old')")
+        first.kill()
+    with (tmp_path / "a/f").open("r+b") as copy:
+        copy.write(b"new")
+    with program(spec, HEALS_LATE), volgraph.open_sync(spec) as vol:
+        seen = vol.read_bytes("/f")
+        vol.heal()
+        assert vol.read_bytes("/f") == seen
+
+
+ENDING = """
+import errno, os, threading
+from volgraph.translators.cluster.afr import Afr
+async def statfs(self, call, loc):
+    threading.Timer(0.1, os._exit, (0,)).start()
+    raise OSError(errno.ENOTCONN, "the disks are closed")
+Afr.statfs = statfs
+"""
+
+
+def test_a_call_that_the_ending_owner_refuses_waits_for_the_next_one(spec: str) -> None:
+    with following(spec) as second, program(spec, ENDING), volgraph.open_sync(spec) as vol:
+        second.soon()
+        assert vol.statvfs("/").f_blocks > 0
+
+
+@pytest.mark.parametrize("noticed", [True, False])
+def test_volgraph_keep_takes_disks_that_come_back_after_the_owner_has_ended(spec, tmp_path, monkeypatch, noticed):
+    monkeypatch.setattr(outliving, "OWNER_SECONDS", 0.5)
+    checked = f"storage/posix\n  option health-check-interval {0.2 if noticed else 600}"
+    Path(spec).write_text(Path(spec).read_text().replace("storage/posix", checked))
+    with program(spec) as first, volgraph.open_sync(spec) as vol:
+        for name in "ab":
+            (tmp_path / name).rename(tmp_path / f"{name}.away")
+        if not noticed:
+            first.kill()
+        wait_until(lambda: vol.graph.top.state is State.DOWN, "the volume is down", 60)
+        if noticed:
+            first.end()
+        for name in "ab":
+            (tmp_path / f"{name}.away").rename(tmp_path / name)
+        wait_until(lambda: vol.graph.top.state is State.UP, "the volume is back", 30)
+        assert vol.listdir("/") == ["hello"]
+        keeper = vol.graph.top.client.pid
+    wait_until(lambda: not lives(keeper), "the keeper has ended", 30)
+
+
+def test_volgraph_keep_takes_over_until_nobody_uses_the_volume(spec: str, tmp_path: Path) -> None:
+    record = tmp_path / "a/.glusterfs/volgraph.owner"
+    with program(spec) as first:
+        with volgraph.open_sync(spec) as vol, vol.open("/f", "w+b") as file:
+            first.kill()
+            file.write(b"text")
+            assert " keep --until-idle " in record.read_text()
+            assert command("status", spec).returncode == 0
+        deadline = time.monotonic() + 60
+        while "clean 1" not in record.read_text() and time.monotonic() < deadline:
+            time.sleep(0.1)
+    with volgraph.open_sync(spec) as vol:  # the disks are free again
+        assert vol.read_bytes("/f") == b"text"
+        assert str(os.getpid()) in record.read_text()
+
+
+def test_a_program_that_closes_the_volume_starts_no_next_owner(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    started = list[next_owner.Successor]()
+    monkeypatch.setattr(next_owner.Successor, "start", started.append)
+    with program(spec):
+        with volgraph.open_sync(spec) as vol:
+            assert vol.listdir("/") == ["hello"]
+        assert started == []
+
+
+def test_without_a_next_owner_the_error_says_what_to_do(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outliving, "OWNER_SECONDS", 0.5)
+    with following(spec) as second, program(spec) as first, volgraph.open_sync(spec) as vol:
+        first.kill()
+        with pytest.raises(OSError, match="open the volume again") as caught:
+            vol.listdir("/")
+        assert caught.value.errno == errno.ENOTCONN
+        second.soon()
+        assert second.program.tell("vol.listdir('/')") == "['hello']"
+        deadline = time.monotonic() + 20
+        while vol.status().state != "up" and time.monotonic() < deadline:
+            time.sleep(0.05)
+        assert vol.read_bytes("/hello") == b"hello"  # it is back without being opened again
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only the bricks of root have files of several users")
+def test_a_file_that_was_made_read_only_meanwhile_stays_open(spec: str) -> None:
+    """As git does with each object. An ordinary user opens it again at the next owner."""
+    with following(spec, STRANGER) as second, program(spec, STRANGER) as first:
+        first.tell("vol.chmod('/', 0o777)")
+        with volgraph.open_sync(spec) as vol, vol.open("/f", "w+b") as file:
+            vol.chmod("/f", 0o444)
+            first.kill()
+            second.soon()
+            assert file.write(b"text") == 4
+
+
+DIES_AFTER = """
+import os
+from volgraph.translators.protocol.serving import Serving
+succeed = Serving._succeed
+def succeed_or_die(self, xid, procedure, args, answer):
+    if procedure.fop == "{fop}":
+        os._exit(9)
+    succeed(self, xid, procedure, args, answer)
+Serving._succeed = succeed_or_die
+"""
+
+
+def appended(vol: volgraph.VolumeSync) -> None:
+    with vol.open("/hello", "ab") as file:
+        with pytest.raises(OSError, match="may have been written") as caught:
+            file.write(b"!")
+        assert caught.value.errno == errno.EIO
+
+
+CUT_OFF: dict[str, tuple[Callable[[volgraph.VolumeSync], object], Callable[[volgraph.VolumeSync], object]]] = {
+    "create": (lambda vol: vol.write_bytes("/new", b"new"), lambda vol: vol.read_bytes("/new") == b"new"),
+    "mkdir": (lambda vol: vol.mkdir("/new"), lambda vol: vol.listdir("/new") == []),
+    "symlink": (lambda vol: vol.symlink("hello", "/new"), lambda vol: vol.readlink("/new") == "hello"),
+    "link": (lambda vol: vol.link("/hello", "/new"), lambda vol: vol.stat("/new").st_nlink == 2),
+    "rename": (lambda vol: vol.rename("/hello", "/new"), lambda vol: vol.listdir("/") == ["new"]),
+    "unlink": (lambda vol: vol.unlink("/hello"), lambda vol: vol.listdir("/") == []),
+    "removexattr": (lambda vol: vol.removexattr("/hello", "user.x"), lambda vol: vol.listxattr("/hello") == []),
+    "writev": (appended, lambda vol: vol.read_bytes("/hello") == b"hello!"),
+}
+
+
+@pytest.mark.parametrize("fop", CUT_OFF)
+def test_a_call_whose_answer_was_lost_takes_effect_once(spec: str, fop: str) -> None:
+    """The owner carries it out, and dies before it answers. Only appended bytes are left to the program to judge."""
+    change, is_right = CUT_OFF[fop]
+    with following(spec, "volgraph.VolumeSync.write_bytes = lambda *ignored: None") as second:
+        first = Program(spec, DIES_AFTER.format(fop=fop))
+        first.tell("vol.setxattr('/hello', 'user.x', b'')")
+        with volgraph.open_sync(spec) as vol:
+            second.soon()
+            change(vol)
+            assert first.process.wait() == 9
+            assert is_right(vol)
+            assert vol.heal().clean
+        first.leave()
+
+
+def swap_in_the_stale_disk(folder: Path) -> None:
+    (folder / "a").rename(folder / "a.away")
+    (folder / "b.away").rename(folder / "b")
+
+
+@pytest.mark.parametrize("way_out", ["the newer disk returns", "it is forgotten"])
+@pytest.mark.parametrize("killed", [True, False])
+def test_volgraph_keep_learns_from_the_clients_which_replica_is_stale(
+    spec: str, tmp_path: Path, killed: bool, way_out: str
+) -> None:
+    Path(spec).write_text(Path(spec).read_text().replace("posix", "posix\n  option health-check-interval 0.2"))
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/f", b"old")
+    (tmp_path / "b").rename(tmp_path / "b.away")
+    with program(spec) as first, volgraph.open_sync(spec) as vol:
+        if killed:
+            vol.write_bytes("/f", b"new")
+        else:  # the client is idle, and still has to learn of it
+            first.tell("vol.write_bytes('/f', b'new')")
+        (first.kill if killed else first.end)()
+        swap_in_the_stale_disk(tmp_path)
+        with pytest.raises(OSError, match="b misses changes that a has") as caught:
+            # The next owner may have opened a before the swap. It serves that brick until its next health check.
+            wait_until(lambda: vol.read_bytes("/f") != b"new", "a is found missing", 60)
+        assert caught.value.errno == errno.ENOTCONN
+        if way_out == "it is forgotten":
+            assert command("heal", "--forget", "a", "--anyway", spec).returncode == 0
+        else:
+            (tmp_path / "a.away").rename(tmp_path / "a")
+        wait_until(lambda: vol.graph.top.state is State.UP, "the volume is up", 60)
+        assert vol.read_bytes("/f") == (b"old" if way_out == "it is forgotten" else b"new")
+
+
+def test_a_client_warns_if_the_next_owner_lacks_a_replica(
+    spec: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with following(spec) as second, program(spec) as first, volgraph.open_sync(spec) as vol:
+        first.end()
+        (tmp_path / "a").rename(tmp_path / "a.away")
+        second.soon()
+        assert vol.read_bytes("/hello") == b"hello"
+        wait_until(lambda: "mirror works without a" in caplog.text, "the client warns", 60)

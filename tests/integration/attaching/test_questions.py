@@ -1,0 +1,99 @@
+"""Questions to the program that has the disks, and its answers."""
+
+import errno
+import json
+import os
+import socket
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import volgraph
+from tests.support.attaching.scene import SPEC, Program, mirror, program
+from volgraph import HealItem, HealReport
+from volgraph.attaching.report_json import report_as_json, report_from_json
+from volgraph.graph import Gfid
+from volgraph.translators.cluster.afr.healing.report import Conflict, NameChange, Version
+
+SMALL_PARTS = "from volgraph.attaching import serving; serving.PART_BYTES = 7"
+
+
+@pytest.fixture
+def spec(tmp_path: Path) -> str:
+    spec = mirror(tmp_path)
+    silent = "  option self-heal-daemon off\n  subvolumes"  # so that there is something to heal
+    (tmp_path / "mirror.vol").write_text(SPEC.replace("  subvolumes", silent))
+    return spec
+
+
+@pytest.fixture
+def owner(spec: str, tmp_path: Path) -> Iterator[Program]:
+    """It has missed three files on `b`, and answers in small parts."""
+    with program(spec):
+        pass
+    os.rename(tmp_path / "b", tmp_path / "away")
+    with volgraph.open_sync(spec) as vol:
+        for number in range(3):
+            vol.write_bytes(f"/{number}", b"text")
+    os.rename(tmp_path / "away", tmp_path / "b")
+    with program(spec, SMALL_PARTS) as started:
+        yield started
+
+
+def test_the_steps_of_a_heal_are_told(spec: str, owner: Program) -> None:
+    steps: list[HealReport] = []
+    with volgraph.open_sync(spec) as vol:
+        assert {str(item.path) for item in vol.pending().pending} >= {"/0", "/1", "/2"}
+        report = vol.heal(progress=steps.append)
+        assert vol.pending().clean
+
+    assert {"/0", "/1", "/2"} <= {str(item.path) for item in report.healed}
+    assert sum(len(step.healed) for step in steps) == len(report.healed)
+
+
+def test_an_error_of_the_progress_function_ends_the_heal(spec: str, owner: Program) -> None:
+    def enough(report: HealReport) -> None:
+        raise ZeroDivisionError
+
+    with volgraph.open_sync(spec) as vol:
+        with pytest.raises(ZeroDivisionError):
+            vol.heal(progress=enough)
+        assert vol.heal().clean
+
+
+def test_the_errors_of_the_owner_are_those_of_the_call(spec: str, owner: Program) -> None:
+    with volgraph.open_sync(spec) as vol:
+        with pytest.raises(OSError, match="write source=") as caught:
+            vol.heal(resolve="wrong")
+        assert caught.value.errno == errno.EINVAL
+        with pytest.raises(FileNotFoundError):
+            vol.pending("/nowhere")
+
+
+def test_what_makes_no_sense_is_refused_and_harms_nothing(spec: str, owner: Program, tmp_path: Path) -> None:
+    path = os.path.relpath(tmp_path / "a/.glusterfs/volgraph.sock")
+    for question in (b"", b"[]", b'{"question": "?"}', b'{"question": "heal", "arguments": {"x": 1}}', b"[" * 10000):
+        words = struct.pack(">IIIIIIIIII", 5, 0, 2, 0x766F6C67, 1, 1, 0, 0, 0, 0)
+        with socket.socket(socket.AF_UNIX) as door:
+            door.connect(path)
+            door.sendall(struct.pack(">I", 1 << 31 | len(words) + len(question)) + words + question)
+            door.settimeout(20)
+            assert door.recv(1 << 16), question
+    assert owner.tell("vol.listdir('/')") == "['0', '1', '2', 'hello']"
+
+
+def test_a_report_is_the_same_after_its_way() -> None:
+    conflict = Conflict("they differ", (Version("a", 1, 2), Version("b", 3, 4, "directory")), b"\xff")
+    item = HealItem(Gfid(bytes(range(16))), ("a",), ("b",), "why", b"/\xff", (conflict,), (NameChange("b", b"\xff/x"),))
+    report = HealReport([item], [item, item], [], [HealItem(Gfid(bytes(16)))])
+
+    assert report_from_json(json.loads(json.dumps(report_as_json(report)))) == report
+
+
+@pytest.mark.parametrize("told", [None, {}, [], [[], [], []], [[1], [], [], []], [[["x"] * 6], [], [], []]])
+def test_an_answer_that_makes_no_sense_is_an_error(told: object) -> None:
+    with pytest.raises(OSError, match="the answer of the program") as caught:
+        report_from_json(told)
+    assert caught.value.errno == errno.EPROTO

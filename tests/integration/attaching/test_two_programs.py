@@ -1,0 +1,522 @@
+"""Two programs, one local mirror: the second works through the first."""
+
+import errno
+import os
+import re
+import signal
+import stat
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+
+import volgraph
+from tests.support.attaching.scene import SPEC, STRANGER, Program, command, command_process, mirror, program
+from volgraph.attaching import attached, door, taking
+from volgraph.attaching.description import described
+from volgraph.graph.own_folder import folder_of
+from volgraph.translators import Posix
+
+
+@pytest.fixture
+def spec(tmp_path: Path) -> str:
+    return mirror(tmp_path)
+
+
+@pytest.fixture
+def owner(spec: str) -> Iterator[Program]:
+    with program(spec) as started:
+        yield started
+
+
+def test_the_state_is_that_of_the_disks_whichever_program_has_them(spec: str, owner: Program, tmp_path: Path) -> None:
+    with volgraph.open_sync(spec) as vol:
+        assert [(copy.name, copy.state) for copy in vol.status().children] == [("a", "up"), ("b", "up")]
+        os.rename(tmp_path / "b", tmp_path / "away")
+        vol.write_bytes("/f", b"")
+        assert [(copy.name, copy.state) for copy in vol.status().children] == [("a", "up"), ("b", "down")]
+        assert str(vol.health()).startswith("degraded: copy b is away")
+
+
+def test_both_see_at_once_what_the_other_writes(spec: str, owner: Program, tmp_path: Path) -> None:
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/mine", b"mine")
+
+        assert vol.read_bytes("/hello") == b"hello"
+        assert owner.tell("vol.read_bytes('/mine')") == "b'mine'"
+        with vol.open("/log", "ab") as file:
+            owner.tell("vol.write_bytes('/log', b'theirs,')")
+            file.write(b"mine")
+        assert owner.tell("vol.read_bytes('/log')") == "b'theirs,mine'"
+    assert owner.end() == 0
+    for copy in "ab":
+        assert (tmp_path / copy / "log").read_bytes() == b"theirs,mine"
+
+
+@pytest.mark.anyio
+@pytest.mark.both_loops
+async def test_every_loop_can_attach(spec: str, owner: Program, anyio_backend: str) -> None:
+    async with volgraph.open(spec) as vol:
+        assert await vol.read_bytes("/hello") == b"hello"
+    vol = await volgraph.connect(spec)
+    assert await vol.listdir("/") == ["hello"]
+    await vol.aclose()
+
+
+@pytest.mark.parametrize("library", ["asyncio", "trio"])
+def test_every_loop_lets_others_in(spec: str, library: str) -> None:
+    """Also one that the program has started itself, without anyio."""
+    main = "main()" if library == "asyncio" else "main"
+    line = [sys.executable, "-c", COROUTINES.format(library=library, main=main), spec]
+    with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as owner:
+        try:
+            assert owner.stdout is not None
+            assert owner.stdout.readline() == b"open\n"
+            with volgraph.open_sync(spec) as vol:
+                assert vol.read_bytes("/hello") == b"hello"
+                assert vol.heal().clean
+            listed = command("ls", spec)
+            assert (listed.stdout, listed.stderr) == ("hello\n", "")
+            assert command("status", spec).stdout.startswith("healthy")
+            assert owner.communicate(timeout=60) == (b"", b"")
+        finally:
+            owner.kill()
+
+
+@pytest.mark.parametrize("library", ["asyncio", "uvloop"])
+def test_a_door_is_removed_by_its_own_path(spec: str, library: str, tmp_path: Path, caplog: Any) -> None:
+    """From Python 3.13 on, event loops remove sockets themselves. The path that this one was bound to goes through a
+    descriptor, whose number belongs to another file by then."""
+
+    def wait_for(door: Path) -> None:
+        while not door.exists():
+            time.sleep(0.01)
+
+    async def work() -> None:
+        async with volgraph.open(spec):
+            await anyio.to_thread.run_sync(wait_for, tmp_path / "b/.glusterfs/volgraph.sock")
+            taken = [os.open(spec, os.O_RDONLY) for _ in range(20)]
+        await anyio.sleep(0.01)
+        for fd in taken:
+            os.close(fd)
+
+    anyio.run(work, backend_options={"use_uvloop": library == "uvloop"})
+
+    assert caplog.messages == []
+    assert not list(tmp_path.glob("*/.glusterfs/volgraph.sock"))
+
+
+def test_the_lock_of_one_is_in_the_way_of_the_other(spec: str, owner: Program) -> None:
+    owner.tell('exec(\'held = vol.open("/hello", "r+b").lock(); held.__enter__()\', globals())')
+    with volgraph.open_sync(spec) as vol, vol.open("/hello", "r+b") as file:
+        with pytest.raises(BlockingIOError), file.lock(wait=False):
+            pass
+        owner.tell("held.__exit__(None, None, None)")
+        with file.lock(wait=False):
+            pass
+
+
+def test_commands_work_beside_a_program(spec: str, owner: Program, tmp_path: Path) -> None:
+    (tmp_path / "new").write_bytes(b"new")
+
+    assert command("cp", str(tmp_path / "new"), f"{spec}:/").returncode == 0
+    assert command("ls", spec).stdout == "hello\nnew\n"
+    status = command("status", spec)
+    assert (status.returncode, status.stderr) == (0, "")
+    for node in ("mirror (cluster/afr) up", "a (storage/posix) up", "b (storage/posix) up"):
+        assert node in status.stdout
+    assert command("df", spec).returncode == 0
+
+
+def test_a_command_that_works_without_a_copy_says_so_beside_a_program(
+    spec: str, owner: Program, tmp_path: Path
+) -> None:
+    (tmp_path / "b").rename(tmp_path / "away")
+    told = command_process("cat", f"{spec}:/hello")
+    assert told.stdout == "hello"
+    assert told.stderr.startswith("mirror works without b: ")
+    assert told.stderr.count("\n") == 1
+
+
+def test_a_door_that_opens_late_is_waited_for(spec: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Disks that may hang are locked only when they are opened, and then their owner may not let anybody in yet."""
+    (tmp_path / "mirror.vol").write_text(
+        SPEC.replace("  option directory", "  option io-mode worker\n  option directory")
+    )
+    attach, tries = taking.attach, list[float]()
+
+    async def late(graph: Any, busy: Any, seconds: float) -> Any:
+        tries.append(seconds)
+        return await attach(graph, busy, seconds) if len(tries) > 2 else None
+
+    monkeypatch.setattr(taking, "attach", late)
+    with program(spec), volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/from here", b"x")
+        assert len(tries) > 2
+
+
+def test_a_mirror_whose_disks_may_hang_or_take_no_sockets_is_shared(spec: str, tmp_path: Path) -> None:
+    (tmp_path / "mirror.vol").write_text(
+        SPEC.replace("  option directory", "  option io-mode worker\n  option directory")
+    )
+    doors = Path(folder_of(os.geteuid()))
+    with program(spec):
+        assert not list(tmp_path.glob("*/.glusterfs/*.sock"))
+        with volgraph.open_sync(spec) as vol:
+            assert vol.read_bytes("/hello") == b"hello"
+        mine = {Path(door.path_elsewhere(str(tmp_path / name), os.geteuid())) for name in "ab"}
+        assert mine <= set(doors.iterdir())
+    assert not mine & set(doors.iterdir())
+
+
+def test_a_disk_that_may_hang_is_not_touched_when_volumes_are_compared(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The answer comes from the event loop of the owner: a call that hangs there would stop its program."""
+
+    def hangs(*ignored: object) -> None:
+        raise AssertionError("this would hang")
+
+    brick = Posix("a", directory=str(tmp_path))
+    monkeypatch.setattr(door, "may_hang", lambda disk, directory: True)
+    monkeypatch.setattr(os, "stat", hangs)
+    monkeypatch.setattr(os, "lstat", hangs)
+    assert described(brick)[0]["folder"] == [str(tmp_path), 0, 0]
+
+
+def test_a_volume_tells_the_state_of_its_owner(spec: str, owner: Program) -> None:
+    with volgraph.open_sync(spec) as vol:
+        assert vol.status().state == "up"
+        assert [child.name for child in vol.probe().children] == ["a", "b"]
+        assert vol.status().children[0].type == "storage/posix"
+
+
+def test_the_owner_heals_for_others(spec: str, tmp_path: Path) -> None:
+    with program(spec):
+        pass
+    os.rename(tmp_path / "b", tmp_path / "away")
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/missed", b"text")
+    silent = SPEC.replace("subvolumes a b", "option self-heal-daemon off\n  subvolumes a b")
+    (tmp_path / "mirror.vol").write_text(silent)
+    os.rename(tmp_path / "away", tmp_path / "b")
+    with program(spec):
+        info = command("heal", "--info", spec)
+        assert "/missed" in info.stdout, info
+        assert info.returncode == 1
+        healed = command("heal", spec)
+        assert "/missed" in healed.stdout, healed
+        assert healed.returncode == 0
+        wrong = command("heal", "--accept", "x", spec)
+        assert "no cluster/afr has a child 'x': write one of a, b" in wrong.stderr
+    assert (tmp_path / "b/missed").read_bytes() == b"text"
+
+
+@pytest.mark.parametrize("replaced", [False, True])
+def test_a_disk_that_was_just_taken_away_is_missed_at_once(
+    spec: str, owner: Program, tmp_path: Path, replaced: bool
+) -> None:
+    """The owner has the old folder open, and would use it until its next health check."""
+    (tmp_path / "b").rename(tmp_path / "away")
+    if replaced:
+        (tmp_path / "b").mkdir()
+    assert "degraded: copy b is away" in command("status", spec).stdout
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/new", b"text")
+    assert (tmp_path / "a/new").exists()
+    assert not (tmp_path / "away/new").exists()
+
+
+def test_a_new_disk_is_filled_beside_a_program(spec: str, owner: Program, tmp_path: Path) -> None:
+    """It fills the folder that stands there now, and not the old one, which the owner has open."""
+    (tmp_path / "b").rename(tmp_path / "away")
+    (tmp_path / "b").mkdir()
+    filled = command("heal", "--accept", "b", spec)
+    assert filled.returncode == 0, filled
+    assert (tmp_path / "b/hello").read_bytes() == b"hello"
+    assert command("status", spec).stdout.startswith("healthy")
+
+
+def test_no_program_removes_the_versions_of_a_conflict(spec: str, owner: Program, tmp_path: Path) -> None:
+    (tmp_path / "a/x").write_text("edited on a")
+    (tmp_path / "b/x").write_text("by hand")
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/new", b"new")
+        for change in (lambda: vol.unlink("/x"), lambda: vol.rename("/new", "/x")):
+            with pytest.raises(OSError) as caught:
+                change()
+            assert caught.value.errno == errno.EIO
+            assert f"if the copies differ: volgraph heal --info {spec}" in str(caught.value)
+    assert (tmp_path / "a/x").read_text() == "edited on a"
+    assert (tmp_path / "b/x").read_text() == "by hand"
+
+
+def test_another_spec_is_refused_and_told_what_differs(spec: str, owner: Program, tmp_path: Path) -> None:
+    other = tmp_path / "other.vol"
+    for old, new, difference in (
+        ("volume mirror", "volume m", "there the volume is mirror, here m"),
+        ("subvolumes a b", "subvolumes b a", "mirror has the subvolumes a b there, b a here"),
+        ("  subvolumes", "  option quorum-type none\n  subvolumes", "mirror has quorum-type its default there, none"),
+    ):
+        other.write_text(SPEC.replace(old, new))
+        with pytest.raises(OSError, match=difference) as caught, volgraph.open_sync(str(other)):
+            pass
+        assert caught.value.errno == errno.EBUSY
+        assert f"is in use by pid {owner.pid} (" in str(caught.value)
+
+
+def test_one_copy_can_be_read_beside_the_mirror(spec: str, owner: Program, tmp_path: Path) -> None:
+    """That is how a person looks at the versions of a conflict."""
+    (tmp_path / "b/hello").write_bytes(b"by hand")
+
+    assert command("cp", "--copy", "b", f"{spec}:/hello", str(tmp_path / "of-b")).returncode == 0
+    assert (tmp_path / "of-b").read_bytes() == b"by hand"
+    with volgraph.open_sync(spec, top="b") as copy:
+        assert copy.probe().name == "b"
+        with pytest.raises(OSError) as caught:
+            copy.write_bytes("/hello", b"")
+        assert caught.value.errno == errno.EROFS
+
+
+def test_a_change_to_one_copy_is_told_who_has_the_mirror(spec: str, owner: Program, tmp_path: Path) -> None:
+    """Also if the spec has only this copy, so that the person does not think of the mirror."""
+    part = tmp_path / "a.vol"
+    part.write_text(SPEC[: SPEC.index("end-volume")] + "end-volume\n")
+    why = f"(a is a part of mirror, which pid {owner.pid} has open: write to mirror, with its own spec)"
+    for words in (["rm", f"{part}:/hello"], ["mkdir", f"{part}:/new"], ["cp", str(part), f"{part}:/new"]):
+        assert f"Read-only file system {why}" in command(*words).stderr
+    with volgraph.open_sync(str(part)) as copy, copy.open("/hello") as file:
+        with pytest.raises(OSError, match=re.escape(why)):
+            copy.open("/hello", "r+")
+        assert file.read() == b"hello"
+    with volgraph.open_sync(spec) as whole:
+        whole.unlink("/hello")
+
+
+def test_nothing_is_copied_into_a_brick(spec: str, owner: Program, tmp_path: Path) -> None:
+    into = command("cp", f"{spec}:/hello", str(tmp_path / "a/again"))
+    assert "brick" in into.stderr
+    assert not (tmp_path / "a/again").exists()
+
+
+def test_the_second_program_touches_no_brick(tmp_path: Path) -> None:
+    """It finds out by the locks alone, though a brick that is free stands before the one that is taken.
+
+    The owner loads what serves others only now. On a busy machine that may take longer than `open` waits by itself.
+    """
+    spec = mirror(tmp_path)
+    with program(spec):
+        pass
+    only_b = tmp_path / "b.vol"
+    only_b.write_text(SPEC[: SPEC.index("volume mirror")].partition("end-volume\n")[2])
+    record = (tmp_path / "a/.glusterfs/volgraph.owner").read_bytes()
+    with program(str(only_b)):
+        with pytest.raises(OSError, match="there the volume is b, here mirror"), volgraph.open_sync(spec, wait=60):
+            pass
+        assert (tmp_path / "a/.glusterfs/volgraph.owner").read_bytes() == record
+
+
+def test_what_a_killed_owner_leaves_is_no_hindrance(spec: str, owner: Program, tmp_path: Path) -> None:
+    owner.kill()
+    door = tmp_path / "a/.glusterfs/volgraph.sock"
+    assert stat.S_ISSOCK(door.stat().st_mode)
+
+    with volgraph.open_sync(spec) as vol:
+        assert vol.read_bytes("/hello") == b"hello"
+        assert command_process("cat", f"{spec}:/hello").stdout == "hello"
+    assert not door.exists()
+
+
+@contextmanager
+def stopped(owner: Program, folder: Path) -> Iterator[str]:
+    os.kill(owner.pid, signal.SIGSTOP)
+    try:
+        yield f"it was stopped, and `kill -CONT {owner.pid}` lets it go on"
+    finally:
+        os.kill(owner.pid, signal.SIGCONT)
+
+
+@contextmanager
+def busy(owner: Program, folder: Path) -> Iterator[str]:
+    """As a notebook that computes in its event loop."""
+    began, done = folder / "began", folder / "done"
+    computing = threading.Thread(target=owner.tell, args=[f"vol._wait(compute, {str(began)!r}, {str(done)!r})"])
+    computing.start()
+    while not began.exists():
+        time.sleep(0.01)
+    try:
+        yield "it is busy"
+    finally:
+        done.touch()
+        computing.join()
+
+
+COMPUTES = """
+import os, time
+async def compute(began, done):
+    open(began, "w").close()
+    while not os.path.exists(done):
+        time.sleep(0.01)
+"""
+
+
+@pytest.mark.parametrize("silent", [stopped, busy])
+def test_an_owner_that_does_not_answer_is_named_with_what_helps(
+    spec: str,
+    tmp_path: Path,
+    silent: Callable[[Program, Path], AbstractContextManager[str]],
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def come_in_late() -> None:
+        async with volgraph.open(spec, wait=0.5):
+            pass
+
+    monkeypatch.setattr(attached, "SILENT_SECONDS", 0.05)
+    with program(spec, COMPUTES) as owner, volgraph.open_sync(spec) as vol, ThreadPoolExecutor() as threads:
+        with silent(owner, tmp_path) as why:
+            listed = threads.submit(vol.listdir, "/")
+            with pytest.raises(OSError, match=f"pid {owner.pid} .*{why}"):
+                anyio.run(come_in_late)
+            (message,) = caplog.messages
+            assert message.startswith(f"mirror waits for pid {owner.pid}, which has the disks: {why}")
+        assert listed.result() == ["hello"]
+
+
+def test_the_state_of_a_volume_that_is_down_is_told(tmp_path: Path) -> None:
+    spec = mirror(tmp_path)
+    (tmp_path / "mirror.vol").write_text(
+        SPEC.replace("  subvolumes", "  option quorum-type fixed\n  option quorum-count 2\n  subvolumes")
+    )
+    with program(spec):
+        pass
+    os.rename(tmp_path / "b", tmp_path / "away")
+    line = [sys.executable, "-c", DOWN, spec]
+    with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as owner:
+        assert owner.stdout is not None
+        assert owner.stdout.readline() == b"down\n"
+        status = command("status", spec)
+        assert status.returncode == 1
+        assert "b (storage/posix) down" in status.stdout
+        assert f"mirror is down there (mount the disk at {tmp_path}/b)" in command("ls", spec).stderr
+        os.rename(tmp_path / "away", tmp_path / "b")
+        told = command("ls", spec)
+        assert told.returncode == 0 or "opens its disks again: try again in a few seconds" in told.stderr
+
+
+def test_commands_that_start_together_wait_for_each_other(spec: str) -> None:
+    """None of them lets others in, as it ends at once."""
+    line = [sys.executable, "-m", "volgraph", "mkdir"]
+    started = [subprocess.Popen([*line, f"{spec}:/{number}"], stderr=subprocess.PIPE) for number in range(4)]
+    for each in started:
+        assert each.communicate(timeout=60)[1] == b""
+        assert each.returncode == 0
+    assert command("ls", spec).stdout == "0\n1\n2\n3\n"
+
+
+def test_a_command_that_takes_long_lets_others_in(spec: str) -> None:
+    with subprocess.Popen([sys.executable, "-c", LONG, spec], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as long:
+        assert long.stdout is not None
+        assert long.stdout.readline() == b"at work\n"
+        assert command("ls", spec).stdout == "f\n"
+        assert long.poll() is None
+
+
+def test_an_owner_of_an_earlier_version_is_named_at_once(spec: str, owner: Program, tmp_path: Path) -> None:
+    for name in "ab":
+        record = tmp_path / name / ".glusterfs/volgraph.owner"
+        lines = record.read_text().splitlines(keepends=True)
+        record.write_text("".join(line for line in lines if not line.startswith(("door", "host"))))
+    with pytest.raises(OSError, match="`volgraph serve`") as caught, volgraph.open_sync(spec, wait=60):
+        pass
+    assert f"pid {owner.pid} (" in str(caught.value)
+
+
+def test_a_folder_with_a_long_path_has_a_door(tmp_path: Path) -> None:
+    """The path of a socket has 107 bytes at most."""
+    spec = mirror(tmp_path / ("long" * 30))
+    with program(spec), volgraph.open_sync(spec) as vol:
+        assert vol.read_bytes("/hello") == b"hello"
+
+
+COROUTINES = """
+import anyio.to_thread, {library}, sys, volgraph
+async def main():
+    async with volgraph.open(sys.argv[1]) as vol:
+        await vol.write_bytes("/hello", b"hello")
+        print("open", flush=True)
+        await anyio.to_thread.run_sync(sys.stdin.read)
+{library}.run({main})
+"""
+
+DOWN = """
+import anyio, sys
+from volgraph.attaching.taking import owned
+from volgraph.opening import linked
+async def main():
+    graph = await linked(sys.argv[1])
+    async with owned(graph, 10):
+        await graph.heard_from_all(10)
+        print(graph.top.state.value, flush=True)
+        await anyio.to_thread.run_sync(sys.stdin.read)
+anyio.run(main)
+"""
+
+LONG = """
+import anyio, sys
+from volgraph.opening import linked, volume_on
+async def main():
+    async with volume_on(await linked(sys.argv[1]), 10, brief=True) as vol:
+        await vol.write_bytes("/f", b"")
+        print("at work", flush=True)
+        await anyio.to_thread.run_sync(sys.stdin.read)
+anyio.run(main)
+"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only the bricks of root have files of several users")
+def test_a_program_has_the_rights_that_the_kernel_tells(spec: str) -> None:
+    """This process says that it is root. The owner is made to believe that the kernel says otherwise."""
+    with program(spec, STRANGER) as owner:
+        owner.tell("vol.chmod('/', 0o777)")
+        owner.tell("vol.chmod('/hello', 0o600)")
+        with volgraph.open_sync(spec) as vol:
+            vol.write_bytes("/mine", b"")
+            assert vol.stat("/mine").st_uid == 4321
+            with pytest.raises(PermissionError):
+                vol.read_bytes("/hello")
+
+
+SERVER = """
+volume server
+  type protocol/server
+  option listen-port 0
+  subvolumes mirror
+end-volume
+"""
+
+
+def test_a_served_mirror_is_used_beside_its_server(spec: str, tmp_path: Path) -> None:
+    """With the spec of the server, and with one that has the mirror alone."""
+    served = tmp_path / "served.vol"
+    served.write_text(SPEC + SERVER)
+    line = [sys.executable, "-m", "volgraph", "serve", str(served)]
+    with subprocess.Popen(line, stdout=subprocess.PIPE) as server:
+        assert server.stdout is not None
+        assert server.stdout.readline().startswith(b"serving mirror on")
+        try:
+            with volgraph.open_sync(spec) as vol:
+                vol.write_bytes("/f", b"text")
+            assert command("cat", f"{served}:/f").stdout == "text"
+            assert "mirror (cluster/afr) up" in command("status", str(served)).stdout
+        finally:
+            server.terminate()
+    assert (tmp_path / "b/f").read_bytes() == b"text"

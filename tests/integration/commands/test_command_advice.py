@@ -1,0 +1,215 @@
+"""What the commands tell a person whose disks were not mounted, or are swapped. No advice gives up files."""
+
+import errno
+import io
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import redirect_stdout
+from pathlib import Path
+
+import pytest
+
+from tests.support.storage.bricks import AS_ROOT
+from tests.support.storage.ordinary_user import USER, in_a_process_of_its_own
+from volgraph.command import main
+from volgraph.commands import heal
+from volgraph.commands.summaries import ByFolder
+from volgraph.graph import fail
+from volgraph.translators import Afr
+
+Run = Callable[..., tuple[int, str, str]]
+
+
+@pytest.fixture
+def run(mirror_folder: Path, capsys: pytest.CaptureFixture[str]) -> Run:
+    def call(command: str, *arguments: str) -> tuple[int, str, str]:
+        status = main([command, "--set", f"dir={mirror_folder}", *arguments])
+        return status, *capsys.readouterr()
+
+    return call
+
+
+@pytest.fixture
+def full_beside_new(run: Run, tmp_path: Path) -> Run:
+    """Both disks were away, and a file was written all the same. Now the disk a is back, with all photos."""
+    for name in ("1", "2", "3"):
+        (tmp_path / name).write_text(f"photo {name}")
+    assert run("cp", "1", "2", "m.vol:/")[0] == 0
+    for name in ("a", "b"):
+        (tmp_path / name).rename(tmp_path / f"disk-{name}")
+        (tmp_path / name).mkdir()
+    assert run("cp", "3", "m.vol:/")[0] == 0
+    (tmp_path / "a").rename(tmp_path / "mount-point-a")
+    (tmp_path / "disk-a").rename(tmp_path / "a")
+    return run
+
+
+def test_status_says_which_disk_has_the_files_and_how_to_keep_them_all(full_beside_new: Run, tmp_path: Path) -> None:
+    run = full_beside_new
+    _, _, error = run("ls", "m.vol")
+    _, out, _ = run("status", "m.vol")
+
+    assert "status tells how many files each has" in error
+    assert "heal --accept" not in error
+    assert "a has 2 files and b has 1 file: if its disk is not mounted, mount it; else heal --accept b --join" in out
+    assert run("heal", "--accept", "b", "--join", "m.vol")[0] == 0
+    for disk in ("a", "b"):
+        assert sorted(path.name for path in (tmp_path / disk).glob("?")) == ["1", "2", "3"]
+
+
+def test_the_fuller_disk_is_not_filled_from_the_emptier_one(full_beside_new: Run, tmp_path: Path) -> None:
+    status, _, error = full_beside_new("heal", "--accept", "a", "m.vol")
+
+    assert status == 1
+    assert (
+        "and has 2 files. b, which would fill it, has only 1 file. If the disk of b is not mounted, mount it" in error
+    )
+    assert "heal --accept b --join" in error
+    assert "delete" not in error
+    assert sorted(path.name for path in (tmp_path / "a").glob("?")) == ["1", "2"]
+
+
+def test_the_advice_for_a_foreign_disk_erases_nothing(full_beside_new: Run) -> None:
+    _, _, error = full_beside_new("heal", "--accept", "b", "m.vol")
+
+    assert "--join" in error
+    assert "move them off the disk or give b a new directory: they may be the only copies" in error
+    assert "delete" not in error
+
+
+def test_the_right_disk_is_mounted_later(full_beside_new: Run, tmp_path: Path) -> None:
+    (tmp_path / "b").rename(tmp_path / "mount-point-b")
+    (tmp_path / "disk-b").rename(tmp_path / "b")
+
+    assert full_beside_new("ls", "m.vol") == (0, "1\n2\n", "")
+
+
+def test_swapped_disks(run: Run, tmp_path: Path) -> None:
+    assert run("mkdir", "m.vol:/d")[0] == 0
+    (tmp_path / "a").rename(tmp_path / "c")
+    (tmp_path / "b").rename(tmp_path / "a")
+    (tmp_path / "c").rename(tmp_path / "b")
+    swap = "put each disk in the place of the other or swap the directories of a and b in the spec"
+
+    assert swap in run("ls", "m.vol")[2]
+    assert swap in run("heal", "--accept", "a", "m.vol")[2]
+    assert "heal --accept" not in run("ls", "m.vol")[2]
+
+
+def test_a_copy_that_goes_while_it_is_accepted(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def goes(*args: object) -> None:
+        raise fail(errno.ENOTCONN, "b")
+
+    assert run("mkdir", "m.vol:/d")[0] == 0
+    monkeypatch.setattr(Afr, "accept", goes)
+
+    told = "volgraph: b: it cannot be reached now (when it is back, type this command again)\n"
+    assert run("heal", "--accept", "b", "m.vol") == (1, "", told)
+
+
+def test_a_copy_whose_filling_is_interrupted(run: Run, tmp_path: Path) -> None:
+    slow = "volume slow\n  type debug/delay-gen\n  option delay-percentage 100\n  option delay-duration 300000\n"
+    slow += "  option enable create,mknod,writev\n  subvolumes b\nend-volume\nvolume mirror\n"
+    spec = (
+        (tmp_path / "m.vol").read_text().replace("volume mirror\n", slow).replace("subvolumes a b", "subvolumes a slow")
+    )
+    (tmp_path / "m.vol").write_text(spec)
+    for number in range(12):
+        (tmp_path / "a" / f"{number}").write_text("x" * number)
+    command = [sys.executable, "-m", "volgraph", "heal", "--set", f"dir={tmp_path}", "--accept", "slow", "m.vol"]
+    process = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    while not any((tmp_path / "b").glob("[0-9]*")) and process.poll() is None:
+        time.sleep(0.01)
+    process.send_signal(signal.SIGINT)
+    _, error = process.communicate(timeout=30)
+
+    assert process.returncode == 130
+    assert error == "volgraph: slow is being filled and not complete: heal --accept slow goes on\n"
+    assert "slow is being filled and not complete: heal goes on" in run("status", "m.vol")[1]
+    assert run("heal", "m.vol")[0] == 0
+    assert "complete" not in run("status", "m.vol")[1]
+
+
+def test_some_files_of_a_copy_that_is_filled_are_shown_and_the_others_counted_by_folder(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number in range(30):
+        place = tmp_path / "a" / f"{number % 2}"
+        place.mkdir(exist_ok=True)
+        (place / f"{number}").write_text("photo")
+    monkeypatch.setattr(heal, "SHOWN", 5)
+    _, out, _ = run("heal", "--accept", "b", "m.vol")
+    *healed, counts = out.splitlines()
+    more = [int(line.split()[1]) for line in healed if " more in /" in line and line.endswith("  on b")]
+
+    assert len(healed) - len(more) == 5
+    assert 1 < len(more) <= 3
+    assert counts.startswith(f"{5 + sum(more)} healed, 0 pending")
+
+
+def test_what_waits_for_a_copy_does_not_hide_what_brings_it_back(run: Run, tmp_path: Path) -> None:
+    assert run("ls", "m.vol")[0] == 0
+    (tmp_path / "b").rename(tmp_path / "unplugged")
+    for number in range(30):
+        (tmp_path / f"{number}").write_text("photo")
+    assert run("cp", *(str(tmp_path / f"{number}") for number in range(30)), "m.vol:/")[0] == 0
+    lines = run("heal", "m.vol")[1].splitlines()
+    pending = [line for line in lines if line.startswith("pending")]
+
+    assert len(pending) == heal.SHOWN + 1
+    assert " more in /  " in pending[-1]
+    assert f"(mount the disk at {tmp_path}/b" in lines[-1]
+    for option in ("--list", "--info"):
+        assert len([line for line in run("heal", option, "m.vol")[1].splitlines() if line.startswith("pending")]) > 30
+
+
+def test_each_object_has_a_line_if_a_person_wants_the_list(run: Run, tmp_path: Path) -> None:
+    for number in range(30):
+        (tmp_path / "a" / f"{number}").write_text("photo")
+    _, out, _ = run("heal", "--accept", "b", "--list", "m.vol")
+
+    assert {f"healed       /{number}  on b" for number in range(30)} <= set(out.splitlines())
+
+
+def test_deep_folders_are_counted_as_part_of_those_above_if_there_are_many() -> None:
+    some = ByFolder("pending")
+    for number in range(50):
+        some.add(f"/photos/{number}/trip/x.jpg", "  on b")
+    some.add("/top", "  on b")
+
+    assert list(some.lines()) == ["pending      1 more in /  on b", "pending      50 more in /photos  on b"]
+
+
+@pytest.mark.skipif(not AS_ROOT, reason="NOT RUN: needs root, to make a file of root")
+def test_a_file_of_root_on_the_disks_of_a_user(run: Run, mirror_folder: Path) -> None:
+    assert run("heal", "--verify", "m.vol")[0] == 0  # loads what the ordinary user could not
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        folder.chmod(0o755)
+        (folder / "m.vol").write_text((mirror_folder / "m.vol").read_text())
+        for copy in ("a", "b"):
+            (folder / copy).mkdir()
+            os.chown(folder / copy, USER.pw_uid, USER.pw_gid)
+
+        def healed_by_user() -> str:
+            with redirect_stdout(io.StringIO()) as said:
+                status = main(["heal", "--set", f"dir={folder}", "--verify", f"{folder}/m.vol"])
+            return f"{status}\n{said.getvalue()}"
+
+        assert in_a_process_of_its_own(healed_by_user)[0] == "0"
+        (folder / "a/f").write_text("made by root")
+        status, *lines = in_a_process_of_its_own(healed_by_user).splitlines()
+        (told,) = [line for line in lines if "belongs to root" in line]
+        chown = told.partition(": sudo ")[2].partition(";")[0]
+
+        assert status == "1"
+        assert told == f"a: {folder}/a/f belongs to root: sudo {chown}; then heal again"
+        subprocess.run(["sh", "-c", chown], check=True)
+        said = in_a_process_of_its_own(healed_by_user)
+        assert said[0] == "0", said
+        assert (folder / "b/f").read_text() == "made by root"

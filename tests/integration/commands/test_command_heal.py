@@ -1,0 +1,617 @@
+"""heal and cp --copy: how conflicts are printed, and the commands that are printed with them."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.paths import ROOT
+from volgraph import HealItem, HealReport, Volume
+from volgraph.command import main
+from volgraph.commands.files import when
+from volgraph.commands.heal_progress import NowAndThen, ProgressLine
+from volgraph.graph import ROOT_GFID
+from volgraph.status import HealProgress
+
+Run = Callable[..., tuple[int, str, str]]
+
+
+@pytest.fixture
+def run(mirror_folder: Path, capsys: pytest.CaptureFixture[str]) -> Run:
+    def call(command: str, *arguments: str) -> tuple[int, str, str]:
+        status = main([command, "--set", f"dir={mirror_folder}", *arguments])
+        return status, *capsys.readouterr()
+
+    return call
+
+
+def put(folder: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+
+
+def state(folder: Path) -> dict[str, tuple[int, int]]:
+    """Of every name in both copies the time of its last change, of attributes too."""
+    found = {}
+    for copy in "ab":
+        for path in (folder / copy).rglob("*"):
+            if ".glusterfs" not in path.parts:
+                st = path.lstat()
+                found[str(path.relative_to(folder))] = (st.st_ino, st.st_ctime_ns)
+    return found
+
+
+def typed(line: str, folder: Path) -> str:
+    """What a command prints that is pasted into a shell."""
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    environment = {**os.environ, "PATH": path, "PYTHONPATH": str(ROOT)}
+    done = subprocess.run(["bash", "-c", line], cwd=folder, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_info_changes_nothing_and_heals_nothing(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"text": "first", "a/d/x": "on a", "b/d/x": "another on b", "a/e/x": "a file", "b/e/x/y": "not one"})
+    assert run("heal", "--verify", "m.vol")[0] == 1
+    (tmp_path / "b").rename(tmp_path / "away")
+    assert run("cp", "text", "m.vol:/missed")[0] == 0
+    (tmp_path / "away").rename(tmp_path / "b")
+    put(tmp_path, {"a/by-hand": "nobody has looked at it", "b/by-hand": "nor at this", "b/d/x": "edited once more"})
+    before = state(tmp_path)
+    status, out, error = run("heal", "--info", "m.vol")
+
+    assert (status, error) == (1, ""), "something is left to do"
+    assert re.search(r"^pending +/missed +on b$", out, re.MULTILINE)
+    assert re.search(r"^conflict +/d/x  \(the versions differ\)$", out, re.MULTILINE)
+    assert re.search(r"^conflict +/e/x  \(the copies have different objects\)$", out, re.MULTILINE)
+    assert state(tmp_path) == before
+    assert "b/missed" not in before
+
+
+@pytest.mark.parametrize("name", ['it\'s $HOME; "x"', "two\nlines \\ `id`", "ümlaut", "-r"])
+def test_the_commands_that_are_printed_can_be_typed_as_they_are(run: Run, tmp_path: Path, name: str) -> None:
+    put(tmp_path, {f"a/photos/{name}": "on a", f"b/photos/{name}": "another on b"})
+    _, out, _ = run("heal", "--verify", "m.vol")
+    (keep_a, keep_b) = re.findall(r"^    [ab] .*?(volgraph heal .*)$", out, re.MULTILINE)
+    (read_a,) = re.findall(r"^To read a version first: (volgraph cp .*)$", out, re.MULTILINE)
+    typed(read_a, tmp_path)
+    typed(keep_b, tmp_path)
+
+    assert (tmp_path / "HERE").read_text() == "on a"
+    assert (tmp_path / "a/photos" / name).read_text() == "another on b"
+    assert "source=a" in keep_a
+
+
+def test_attributes_that_differ_alike_in_one_directory_are_one_line(run: Run, tmp_path: Path) -> None:
+    """And one directory in which a name is a file here and a directory there hides nothing of the others."""
+    put(tmp_path, {f"{copy}/photos/{number}": "equal" for copy in "ab" for number in range(3)})
+    put(tmp_path, {"a/photos/x": "a file", "b/photos/x/y": "in a directory", "a/z/one": "equal", "b/z/one": "equal"})
+    for path in [*(tmp_path / "a/photos").glob("?"), tmp_path / "a/z/one"]:
+        path.chmod(0o600)
+    for path in [*(tmp_path / "b/photos").glob("[0-9]"), tmp_path / "b/z/one"]:
+        path.chmod(0o644)
+    verified = run("heal", "--verify", "m.vol")[1]
+    _, out, _ = run("heal", "--info", "m.vol")
+    conflicts = [line.split(maxsplit=1)[1] for line in out.splitlines() if line.startswith("conflict")]
+
+    assert conflicts == [
+        "/photos: 3 files have the mode 600 on a, 644 on b",
+        "/photos/x  (the copies have different objects)",
+        "/z/one  (its mode is 600 on a, 644 on b)",
+    ]
+    assert [line for line in out.splitlines()[:-1] if line not in verified] == []
+    assert out.splitlines()[-1] == "0 healed, 0 pending, 5 in conflict, 0 failed"
+    assert run("heal", "--resolve", "source=b", "m.vol:/photos/x")[0] == 0
+    assert (tmp_path / "a/photos/x/y").read_text() == "in a directory"
+
+
+def test_what_differs_in_extended_attributes_or_at_the_top_is_ended_by_the_printed_command(
+    run: Run, tmp_path: Path
+) -> None:
+    put(tmp_path, {"d/x": "equal"})
+    run("cp", "-r", "d", "m.vol:/")
+    os.setxattr(tmp_path / "a/d/x", "user.colour", b"red")
+    (tmp_path / "a").chmod(0o700)
+    (tmp_path / "b").chmod(0o755)
+    verified = run("heal", "--verify", "m.vol")[1]
+    assert "conflict     /  (its mode is 700 on a, 755 on b)\n" in verified
+    assert "conflict     /d/x  (user.colour differ on a and b)\n" in verified
+    assert run("heal", "--info", "m.vol")[1] == verified
+    assert "2 conflicts" in run("status", "m.vol")[1]
+
+    for path in ("/d/x", "/"):
+        assert f"volgraph heal --set dir={tmp_path} --resolve source=a m.vol:{path}\n" in verified
+        assert run("heal", "--resolve", "source=a", f"m.vol:{path}")[0] == 0
+    assert run("heal", "--verify", "m.vol")[:2] == (0, "0 healed, 0 pending, 0 in conflict, 0 failed\n")
+    assert os.getxattr(tmp_path / "b/d/x", "user.colour") == b"red"
+
+
+def test_each_name_in_conflict_is_listed(run: Run, tmp_path: Path) -> None:
+    names = [f"/photos/{number}" for number in range(7)]
+    put(tmp_path, {f"{copy}{name}": f"on {copy}" for copy in "ab" for name in names})
+    _, out, _ = run("heal", "--verify", "m.vol")
+
+    assert [line.strip() for line in out.splitlines() if line.startswith("    /photos/")] == names
+
+
+def test_what_a_heal_removes_is_listed(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"2020/01/x": "x", "2020/01/y": "y", "new": "new"})
+    assert run("cp", "-r", "2020", "new", "m.vol:/")[0] == 0
+    (tmp_path / "b").rename(tmp_path / "away")
+    run("rm", "-r", "m.vol:/2020/01")
+    run("rm", "m.vol:/new")
+    run("cp", "new", "m.vol:/")
+    (tmp_path / "away").rename(tmp_path / "b")
+    assert ", and has 1 name that the volume has removed: a heal removes " in run("status", "m.vol")[1]
+    _, out, _ = run("heal", "m.vol")
+
+    removed = [line.split(maxsplit=1)[1] for line in out.splitlines() if line.startswith("removed")]
+    assert removed == ["/2020/01  on b", "/2020/01/x  on b", "/2020/01/y  on b"]
+    assert out.endswith(" 0 failed, 3 removed\n")
+
+
+def test_what_comes_back_from_an_old_disk_is_listed(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"trip/x": "x", "y": "y", "z": "z"})
+    run("cp", "-r", "trip", "y", "m.vol:/")
+    subprocess.run(["cp", "-a", "b", "backup"], cwd=tmp_path, check=True)
+    for path in ("trip", "y"):
+        run("rm", "-r", f"m.vol:/{path}")
+    run("cp", "z", "m.vol:/")
+    shutil.rmtree(tmp_path / "b")
+    (tmp_path / "backup").rename(tmp_path / "b")
+    _, out, _ = run("heal", "--accept", "b", "m.vol")
+
+    back = [line.removeprefix("came back").strip() for line in out.splitlines() if line.startswith("came back")]
+    assert back == ["/trip  from b", "/trip/x  from b", "/y  from b"]
+
+
+def test_many_names_that_come_back_are_counted_by_folder(run: Run, tmp_path: Path) -> None:
+    names = [f"{number:02}" for number in range(23)]
+    put(tmp_path, {f"trip/{name}": name for name in names})
+    run("cp", "-r", "trip", "m.vol:/")
+    subprocess.run(["cp", "-a", "b", "backup"], cwd=tmp_path, check=True)
+    run("rm", *(f"m.vol:/trip/{name}" for name in names))
+    shutil.rmtree(tmp_path / "b")
+    (tmp_path / "backup").rename(tmp_path / "b")
+    _, out, _ = run("heal", "--accept", "b", "m.vol")
+
+    back = [line.removeprefix("came back").strip() for line in out.splitlines() if line.startswith("came back")]
+    assert back == [*(f"/trip/{name}  from b" for name in names[:20]), "3 more in /trip  from b"]
+    assert out.endswith(" 0 failed, 23 came back\n")
+
+
+def test_versions_that_were_kept_are_listed_and_removed(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"tree/x.txt": "old", "tree/x": "old", "tree/x.conflict-of-interest.txt": "a name like any other"})
+    assert run("cp", "-r", "tree", "m.vol:/")[0] == 0
+    (tmp_path / "b").rename(tmp_path / "away")
+    put(tmp_path, {"tree/x.txt": "today's", "tree/x": "today's"})
+    assert run("cp", "-r", "tree", "m.vol:/")[0] == 0
+    (tmp_path / "away").rename(tmp_path / "b")
+    put(tmp_path, {"b/tree/x.txt": "by a person", "b/tree/x": "by a person"})
+    day = "[0-9]{4}-[0-9]{2}-[0-9]{2}"
+
+    status, out, _ = run("heal", "m.vol")
+    assert status == 0
+    assert "2 kept beside as another version. To list all such: volgraph heal --set" in out
+    assert run("heal", "--versions", "m.vol:/tree/x")[1].splitlines()[1] == "1 kept"
+    status, out, _ = run("heal", "--versions", "m.vol:/tree")
+    one, two, count, take_one, remove_one, remove_all = out.splitlines()
+    assert (status, count) == (0, "2 kept")
+    assert re.fullmatch(f"kept         /tree/x.conflict-b-{day}  11 bytes, newer than its file  .*", one)
+    assert re.fullmatch(f"kept         /tree/x.conflict-b-{day}.txt  11 bytes, newer than its file  .*", two)
+    typed(take_one.removeprefix("To take one in place of its file: "), tmp_path)
+    assert (tmp_path / "a/tree/x").read_text() == "by a person"
+    assert (tmp_path / "a/tree/x.txt").read_text() == "today's"
+    assert typed(remove_one.removeprefix("To remove one: ").replace(" rm ", " rm -f "), tmp_path) == ""
+    last = remove_all.removeprefix("To remove them all, 2 of them newer than the file: ")
+    assert "1 discarded" in typed(last, tmp_path)
+    assert run("heal", "--versions", "m.vol")[1] == "0 kept\n"
+    assert sorted(os.listdir(tmp_path / "a/tree")) == ["x", "x.conflict-of-interest.txt", "x.txt"]
+
+
+def test_a_version_without_a_file_is_said_to_be_perhaps_the_only_copy(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"x.conflict-b-2025-12-31": "work"})
+    assert run("cp", "x.conflict-b-2025-12-31", "m.vol:/")[0] == 0
+    only = "there is no file /x, so this may be the only copy"
+
+    listed = run("heal", "--versions", "m.vol")[1]
+    assert f"4 bytes, {only}  " in listed
+    assert "To remove them all, 1 of them without a file and perhaps the only copy: " in listed
+    assert "newer" not in listed
+    warning, discarded, _ = run("heal", "--versions", "--discard", "m.vol")[1].splitlines()
+    assert warning == f"discarding   /x.conflict-b-2025-12-31  {only}"
+    assert discarded.startswith("discarded    /x.conflict-b-2025-12-31  4 bytes")
+
+
+def test_a_file_in_conflict_is_not_said_to_be_missing_beside_its_version(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {f"{copy}/x.conflict-b-2025-12-31": "work" for copy in "ab"} | {"a/x": "a file", "b/x/y": "not one"})
+    run("heal", "--verify", "m.vol")
+
+    assert "4 bytes, its file cannot be read (Input/output error)  " in run("heal", "--versions", "m.vol")[1]
+
+
+def test_a_command_that_decides_more_than_its_line_says_so(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {f"{copy}/photos/{number}": f"on {copy}" for copy in "ab" for number in range(6)})
+    put(tmp_path, {f"{copy}/photos/old/x": f"on {copy}" for copy in "ab"})
+    _, out, _ = run("heal", "--verify", "m.vol")
+    (warning,) = [line.strip() for line in out.splitlines() if "also decides" in line]
+
+    assert re.search(r"^conflict +/photos: 6 names \(the versions differ\)", out, re.MULTILINE)
+    assert warning == "Each of these commands also decides the other conflicts below /photos: 1"
+    assert run("heal", "--resolve", "source=a", "m.vol:/photos")[0] == 0
+    assert (tmp_path / "b/photos/old/x").read_text() == "on a"
+
+
+@pytest.mark.parametrize(
+    ("given", "told"),
+    [
+        (
+            ("--resolve", "b"),
+            "'b' decides nothing: write source=CHILD, newest, largest or majority; the children are a, b",
+        ),
+        (
+            ("--discard",),
+            "heal --discard: say with --resolve which version counts, or what else to remove: --versions or --lost",
+        ),
+        (("--lost", "--versions"), "heal --versions does nothing else: type it alone, or with --discard"),
+        (("--lost", "--verify"), "heal --lost does nothing else: type it alone, or with --discard"),
+        (("--versions", "--verify"), "heal --versions does nothing else: type it alone, or with --discard"),
+        (("--info", "--verify"), "heal --info changes nothing: leave it out, or the other options"),
+        (("--info", "--resolve", "newest"), "heal --info changes nothing: leave it out, or the other options"),
+        (("--accept", "c"), "no cluster/afr has a child 'c': write one of a, b"),
+        (("--join",), "heal --join: say with --accept which disk's files are to be joined"),
+    ],
+)
+def test_what_cannot_be_done_is_one_line_that_says_what_to_write(run: Run, given: tuple[str, ...], told: str) -> None:
+    status, out, error = run("heal", *given, "m.vol")
+
+    assert status in (1, 2)
+    assert (out, error) == ("", f"volgraph: {told}\n")
+
+
+def test_a_path_that_is_not_there_is_no_clean_bill(run: Run) -> None:
+    for given in ((), ("--info",)):
+        assert run("heal", *given, "m.vol:/none") == (1, "", "volgraph: m.vol:/none: No such file or directory\n")
+
+
+def test_a_terminal_shows_the_progress_of_a_heal(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("volgraph.commands.screen.watched", lambda: True)
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    put(tmp_path, {"a/x": "text"})
+    status, _, error = run("heal", "--verify", "m.vol")
+
+    assert status == 0
+    assert "m.vol:/: comparing all copies: 2 healed" in error
+
+
+def test_each_healed_object_is_printed_once(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"a/x": "text", "a/d/y": "text"})
+    status, out, _ = run("heal", "--verify", "m.vol")
+    *healed, counts = out.splitlines()
+
+    assert status == 0
+    assert sorted(line.split()[1] for line in healed) == ["/", "/d", "/d/y", "/x"]
+    assert counts == "4 healed, 0 pending, 0 in conflict, 0 failed"
+
+
+# --- cp --copy -------------------------------------------------------------------------------------------------------
+
+
+def test_one_copy_is_read_where_the_volume_cannot_be(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"a/x": "on a", "b/x": "another on b", "a/y": "a file", "b/y/z": "in a directory"})
+    run("heal", "--verify", "m.vol")
+    refused = run("cp", "m.vol:/x", "whole")
+    for copy in "ab":
+        assert run("cp", "-r", "--copy", copy, "m.vol:/x", "m.vol:/y", str(_made(tmp_path / f"from-{copy}"))) == (
+            0,
+            "",
+            "",
+        )
+
+    assert refused[0] == 1
+    assert "Input/output error" in refused[2]
+    assert [(tmp_path / f"from-{copy}/x").read_text() for copy in "ab"] == ["on a", "another on b"]
+    assert (tmp_path / "from-a/y").read_text() == "a file"
+    assert (tmp_path / "from-b/y/z").read_text() == "in a directory"
+
+
+def _made(folder: Path) -> Path:
+    folder.mkdir()
+    return folder
+
+
+def test_a_copy_that_cannot_be_read_alone_is_refused_in_one_line(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"a/x": "text", "local": "text"})
+    for places, told in (
+        (
+            ("--copy", "c", "m.vol:/x", "there"),
+            "m.vol has no copy 'c' (it has: a, b). A copy below a server can be read only",
+        ),
+        (("--copy", "a", "local", "m.vol:/x"), "local: --copy reads one copy of a volume: write SPEC:/path"),
+        (
+            ("--copy", "a", "m.vol:/x", "m.vol:/y"),
+            "m.vol:/y: with --copy the volume itself is not open",
+        ),
+    ):
+        status, out, error = run("cp", *places)
+        assert (status, out, error.count("\n")) == (2, "", 1)
+        assert error.startswith(f"volgraph: {told}")
+    shutil.rmtree(tmp_path / "b")
+    status, out, error = run("cp", "--copy", "b", "m.vol:/x", "there")
+    assert (status, out, error.count("\n")) == (1, "", 1)
+    assert error.startswith(f"volgraph: {tmp_path}/b: No such file or directory (option directory of volume b, line ")
+
+
+def test_a_copy_whose_disk_is_dead_is_forgotten(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"text": "first"})
+    assert run("cp", "text", "m.vol:/x")[0] == 0
+    (tmp_path / "b").rename(tmp_path / "dead")
+    assert run("cp", "text", "m.vol:/y")[0] == 0
+    assert "/y  on b" in run("heal", "--info", "m.vol")[1]
+    status, out, error = run("heal", "--forget", "b", "m.vol")
+    newest = when(int(max((tmp_path / "a" / name).stat().st_mtime for name in "xy")))
+    assert (status, error) == (0, "")
+    assert out.splitlines() == [
+        "b is forgotten: now leave it out of m.vol, or it will be kept out",
+        "If the disk is found again, it may have newer files: the latest change on the copies that are here is of"
+        f" {newest}. heal --accept b then lists what differs",
+    ]
+    assert run("heal", "--info", "m.vol")[1] == "0 healed, 0 pending, 0 in conflict, 0 failed\n"
+    assert "copy b is away (it was forgotten: leave it out of m.vol)" in run("status", "m.vol")[1]
+
+
+def test_a_copy_of_a_directory_that_was_broken_off_is_finished_in_its_place(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"src/one": "1", "src/d/two": "2"})
+    assert run("mkdir", "m.vol:/src")[0] == 0
+    assert run("cp", "src/one", "m.vol:/src/one")[0] == 0
+    assert run("cp", "-r", "src/.", "m.vol:/src")[0] == 0
+    assert sorted(run("ls", "m.vol:/src")[1].split()) == ["d", "one"]
+
+
+def test_the_only_copy_with_files_is_not_forgotten_by_mistake(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"a/beach.jpg": "beach"})
+    assert "b is empty" in run("status", "m.vol")[1]
+    (tmp_path / "a").rename(tmp_path / "away")
+    status, out, error = run("heal", "--forget", "a", "m.vol")
+
+    assert (status, out) == (1, "")
+    assert "a is not forgotten, as it may have the only whole files: b is empty. Bring a back, and type: " in error
+    (tmp_path / "away").rename(tmp_path / "a")
+    assert run("heal", "--accept", "b", "m.vol")[0] == 0
+    assert (tmp_path / "b/beach.jpg").read_text() == "beach"
+
+
+def test_what_is_not_whole_elsewhere_is_listed_before_a_copy_is_forgotten(run: Run, tmp_path: Path) -> None:
+    """A full disk has only a part of a file, as has one whose heal was broken off."""
+    put(tmp_path, {"text": "first", "longer": "the second"})
+    for name in ("whole", "part"):
+        assert run("cp", "text", f"m.vol:/{name}")[0] == 0
+    spec = (tmp_path / "m.vol").read_text()
+    (tmp_path / "full.vol").write_text(spec.replace("${dir}/b\n", "${dir}/b\n  option reserve 100\n"))
+    assert run("cp", "longer", "full.vol:/part")[0] == 0
+    (tmp_path / "a").rename(tmp_path / "dead")
+    status, out, error = run("heal", "--forget", "a", "m.vol")
+
+    assert (status, out.split()) == (1, ["incomplete", "/part"])
+    assert "b is not complete" in error
+    assert error.endswith(" --forget a --anyway m.vol\n")
+    status, out, _ = run("heal", "--forget", "a", "--anyway", "m.vol")
+    assert (status, "a is forgotten" in out, "incomplete   /part\n" in out) == (0, True, True)
+
+
+def test_a_copy_that_takes_part_is_not_forgotten(run: Run, tmp_path: Path) -> None:
+    for name, why in (("b", "b is up and takes part"), ("c", "no cluster/afr has a copy 'c': write one of a, b")):
+        status, out, error = run("heal", "--forget", name, "m.vol")
+        assert (status, out) == (1, "")
+        assert why in error
+
+
+def test_a_copy_that_is_only_away_is_not_to_be_forgotten_lightly(run: Run, tmp_path: Path) -> None:
+    """The command that the refusal names would leave newer files behind: it says so, and how old the others are."""
+    put(tmp_path, {"text": "first"})
+    (tmp_path / "c").mkdir()
+    spec = (tmp_path / "m.vol").read_text().replace("subvolumes a b", "subvolumes a b c")
+    brick = "volume c\n  type storage/posix\n  option directory ${dir}/c\nend-volume\n"
+    (tmp_path / "m.vol").write_text(brick + spec)
+    assert run("cp", "text", "m.vol:/x")[0] == 0
+    (tmp_path / "a").rename(tmp_path / "away")
+    shutil.rmtree(tmp_path / "c")
+    (tmp_path / "c").mkdir()
+    status, _, error = run("heal", "--accept", "c", "m.vol")
+
+    assert status == 1
+    assert "once a can be asked, which may have newer files (only if a is lost for good: heal --forget a)" in error
+    assert (
+        f"the latest change on the copies that are here is of {when(int((tmp_path / 'b/x').stat().st_mtime))}" in error
+    )
+
+
+def test_all_that_is_healed_counts_and_is_listed(run: Run, tmp_path: Path) -> None:
+    """No healer in the background gets there first."""
+    names = [f"{number:02}" for number in range(60)]
+    put(tmp_path, {f"tree/{name}": name for name in names})
+    (tmp_path / "b").rename(tmp_path / "away")
+    (tmp_path / "b").mkdir()
+    assert run("cp", "-r", "tree", "m.vol:/")[0] == 0
+    shutil.rmtree(tmp_path / "b")
+
+    def healed(*arguments: str) -> set[str]:
+        status, out, _ = run("heal", *arguments, "m.vol")
+        *lines, counts = out.splitlines()
+        paths = {line.split()[1] for line in lines if line.startswith("healed ")}
+        assert (status, counts) == (0, f"{len(lines)} healed, 0 pending, 0 in conflict, 0 failed")
+        return paths
+
+    everything = {f"/tree/{name}" for name in names}
+    (tmp_path / "b").mkdir()
+    assert everything <= healed("--accept", "b", "--list")
+    (tmp_path / "b").rename(tmp_path / "gone")
+    for name in names:
+        (tmp_path / "tree" / name).write_text("new")
+    assert run("cp", "-r", "tree", "m.vol:/")[0] == 0
+    (tmp_path / "gone").rename(tmp_path / "b")
+    assert everything <= healed()
+
+
+@pytest.mark.parametrize(
+    ("full", "why"),
+    [
+        ("b", "[Errno 28] not healed on b: No space left on device"),
+        ("a", "[Errno 28] No space left on device: 'a'"),  # the good copy takes no marks
+    ],
+)
+def test_a_heal_that_finds_no_room_names_the_full_copy(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, full: str, why: str
+) -> None:
+    async def no_room(*arguments: Any, **options: Any) -> HealReport:
+        return HealReport(failed=[HealItem(ROOT_GFID, ("b",), ("a",), why, b"/x")])
+
+    monkeypatch.setattr(Volume, "heal", no_room)
+    status, out, _ = run("heal", "m.vol")
+
+    assert status == 1
+    assert re.search(
+        f"^{full} has no room: make some first, such as by volgraph rm .*m.vol:/PATH; then heal again$", out, re.M
+    )
+
+
+# --- how fast, and for programs --------------------------------------------------------------------------------------
+
+
+def test_a_heal_keeps_its_rate(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"a/long": "x" * (3 << 20)})
+    began = time.monotonic()
+    status, _, _ = run("heal", "--verify", "--rate", "2MB", "m.vol")
+    took = time.monotonic() - began
+
+    assert status == 0
+    assert (tmp_path / "b/long").stat().st_size == 3 << 20
+    assert took > 1.0  # 3 MiB at 2 MiB a second, less what may be put off
+    assert run("heal", "--rate", "fast", "m.vol")[0] == 2
+    assert run("heal", "--rate", "0", "m.vol")[0] == 2
+
+
+def test_a_program_gets_the_report_as_json(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"a/x": "text", "a/y": "one", "b/y": "two"})
+    status, out, _ = run("heal", "--verify", "--format", "json", "m.vol")
+    report = json.loads(out)
+
+    assert status == 1
+    assert sorted(item["path"] for item in report["healed"]) == ["/", "/x"]
+    assert [item["path"] for item in report["conflicts"]] == ["/y"]
+    assert [each["copy"] for each in report["conflicts"][0]["conflicts"][0]["versions"]] == ["a", "b"]
+    assert (report["pending"], report["failed"], report["kept_out"]) == ([], [], {})
+    assert json.loads(run("heal", "--info", "--format", "json", "m.vol")[1])["conflicts"]
+
+
+def test_where_no_terminal_is_a_line_a_minute_tells_the_progress(capsys: pytest.CaptureFixture[str]) -> None:
+    clock = iter([0.0, 1.0, 60.0, 60.0, 61.0, 119.0])
+    line = NowAndThen("m.vol:/: healing", lambda: next(clock))
+    for count in range(4):
+        line.say(f"{count} healed")
+
+    assert capsys.readouterr().err == "volgraph: m.vol:/: healing: 1 healed\n"
+
+
+def test_the_progress_line_tells_the_speed_and_the_time_left() -> None:
+    said, clock = list[str](), iter((0.0, 10.0))
+    line = ProgressLine(said.append, lambda: next(clock))
+    line.healed(2)
+    line.progressed(HealProgress(1000, 4000, bytes=0))
+    line.progressed(HealProgress(2000, 4000, 170.0, bytes=20 << 20))
+
+    assert said == [
+        "2 healed",
+        "2 healed, 25 %, 1,000 of 4,000, 0 B/s",
+        "2 healed, 50 %, 2,000 of 4,000, 2.0 MiB/s, 3 min left",
+    ]
+
+
+@pytest.mark.parametrize(("kind", "what", "status"), [("afr", "copy", 0), ("distribute", "part", 1)])
+def test_a_heal_names_what_is_away(run: Run, tmp_path: Path, kind: str, what: str, status: int) -> None:
+    names = ("one", "two", "three")
+    bricks = "".join(
+        f"volume {name}\n type storage/posix\n option directory {tmp_path / name}\nend-volume\n" for name in names
+    )
+    (tmp_path / "v.vol").write_text(
+        f"{bricks}volume all\n type cluster/{kind}\n subvolumes {' '.join(names)}\nend-volume\n"
+    )
+    for name in names:
+        (tmp_path / name).mkdir()
+    assert run("mkdir", "v.vol:/d")[0] == 0
+    (tmp_path / "two").rename(tmp_path / "elsewhere")
+
+    healed = run("heal", "v.vol")
+    assert healed[0] == status
+    back = f"(mount the disk at {tmp_path / 'two'})"
+    assert f"away         {what} two: {tmp_path / 'two'}: No such file or directory {back}\n" in healed[1]
+    assert json.loads(run("heal", "--format", "json", "v.vol")[1])["away"].keys() == {"two"}
+
+
+WITH_A_FAULT = """
+import sys
+from volgraph.command import main
+from volgraph.translators.cluster.afr.changelog import Kind
+from volgraph.translators.cluster.afr.healing import one_object
+
+async def fails(*args):
+    raise KeyError(0)
+
+one_object.HEALERS[Kind.DATA] = fails
+sys.exit(main(sys.argv[1:]))
+"""
+
+
+def test_a_fault_of_the_healer_is_a_line_and_a_status_and_no_traceback(run: Run, mirror_folder: Path) -> None:
+    run("mkdir", "m.vol:/d")
+    (mirror_folder / "b").rename(mirror_folder / "away")
+    (mirror_folder / "text").write_text("x" * 100_000)
+    assert run("cp", "text", "m.vol:/d/f")[0] == 0
+    (mirror_folder / "away").rename(mirror_folder / "b")
+    words = [sys.executable, "-c", WITH_A_FAULT, "heal", "--set", f"dir={mirror_folder}", "m.vol"]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    done = subprocess.run(words, env=environment, capture_output=True, text=True)
+    assert done.returncode == 1
+    assert re.search(r"^failed +/d/f  on b  \(a fault of volgraph: KeyError at .*\)$", done.stdout, re.MULTILINE)
+    assert "is not healed: a fault of volgraph" in done.stderr
+    assert "Traceback" not in done.stderr
+    assert run("heal", "m.vol")[0] == 0
+
+
+def test_status_calls_different_objects_of_one_name_a_conflict(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"a/d/f": "a file", "b/d/f/inside": "a folder"})
+    assert "1 in conflict" in run("heal", "--verify", "m.vol")[1]
+    assert run("status", "m.vol")[1].startswith("1 conflict\n")
+
+
+def test_a_directory_that_was_kept_beside_is_no_mere_version(run: Run, tmp_path: Path) -> None:
+    put(tmp_path, {"a/trip/old": "old", "b/trip/old": "old", "a/trip.conflict-b-2025-12-31/new": "only here"})
+    assert run("heal", "--verify", "m.vol")[0] == 0
+
+    *_, keep, _, remove_all = run("heal", "--versions", "m.vol")[1].splitlines()
+    typed(keep.partition("give it a name of its own: ")[2], tmp_path)
+
+    assert remove_all.startswith("To remove them all, directories too: ")
+    assert (tmp_path / "b/trip-2/new").read_text() == "only here"
+
+
+@pytest.mark.parametrize(("name", "own"), [("trip", "trip-3"), ("_city=Oslo", "_city=Oslo-3")])
+def test_its_own_name_is_free_and_no_part_of_a_table(run: Run, tmp_path: Path, name: str, own: str) -> None:
+    put(tmp_path, {f"a/{name}-2/other": "other", f"a/{name}.conflict-b-2025-12-31/new": "only here"})
+    assert run("heal", "--verify", "m.vol")[0] == 0
+
+    *_, keep, _, _ = run("heal", "--versions", "m.vol")[1].splitlines()
+    typed(keep.partition("give it a name of its own: ")[2], tmp_path)
+
+    assert (tmp_path / "b" / own / "new").read_text() == "only here"

@@ -1,0 +1,101 @@
+"""new: once the new package is installed, its own tests pass, and volgraph finds its type."""
+
+import os
+import runpy
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import ROOT
+from volgraph.command import main
+from volgraph.testing import Broken
+
+
+def run(*arguments: str, site: Path, folder: Path) -> subprocess.CompletedProcess[str]:
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(site), str(ROOT)))}
+    return subprocess.run(
+        [sys.executable, "-m", *arguments], cwd=folder, env=environment, capture_output=True, text=True
+    )
+
+
+def test_a_new_translator_passes_its_own_tests_and_is_found_once_installed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, install: Callable[[Path], Path]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert main(["new", "my-cipher"]) == 0
+    package = tmp_path / "volgraph-my-cipher"
+    site = install(package)
+    tested = run("pytest", "-q", "-p", "no:cacheprovider", site=site, folder=package)
+    explained = run("volgraph", "explain", "features/my-cipher", site=site, folder=tmp_path)
+    checked = run("volgraph", "check", "example.vol", site=site, folder=package)
+
+    assert tested.returncode == 0, tested.stdout  # pytest succeeds only if it found tests
+    assert "largest" in explained.stdout
+    assert checked.stdout == "example.vol: ok, 2 volumes, top my-cipher\n"
+
+
+def test_a_new_program_survives_a_loss_of_power_until_an_fsync_is_taken_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in ("my-notes", "my-lost-notes"):
+        assert main(["new", "--program", name]) == 0
+        monkeypatch.syspath_prepend(tmp_path / name)
+    module = tmp_path / "my-lost-notes/my_lost_notes.py"
+    module.write_text(module.read_text().replace("os.fsync(folder)", "pass"))
+
+    runpy.run_path("my-notes/test_my_notes.py")["test_notes_survive"]()
+    with pytest.raises(Broken, match="to keep call 4: fsync the folder after it"):
+        runpy.run_path("my-lost-notes/test_my_lost_notes.py")["test_notes_survive"]()
+
+
+@pytest.mark.parametrize(("options", "folder"), [([], "volgraph-a1"), (["--program"], "a1")])
+def test_its_readme_names_every_file(
+    options: list[str], folder: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    main(["new", *options, "a1"])
+    package = tmp_path / folder
+    text = (package / "README.md").read_text()
+
+    assert [name for name in os.listdir(package) if name != "README.md" and f"`{name}`" not in text] == []
+
+
+@pytest.mark.parametrize("name", ["", "A", "1a", "a_b", "-a", "a-", "a--b", "../a", "a/b", "a b", "é", "a" * 61])
+def test_a_name_that_cannot_be_one_is_a_wrong_command_line(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    status = main(["new", "--", name])
+
+    assert (status, os.listdir(tmp_path)) == (2, [])
+    assert capsys.readouterr().err.startswith(f"volgraph: {name}: write a name in small letters")
+
+
+def test_a_program_is_not_named_like_a_module_of_python(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["new", "--program", "json"]) == 2
+    assert capsys.readouterr().err.startswith("volgraph: json: Python has a module of this name; choose another")
+
+
+def test_what_is_there_already_is_left_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "volgraph-mine").mkdir()
+
+    assert main(["new", "mine"]) == 1
+    assert capsys.readouterr().err == "volgraph: volgraph-mine: File exists\n"
+    assert os.listdir(tmp_path / "volgraph-mine") == []
+
+
+@pytest.mark.parametrize("name", ["trash", "read-only", "arbiter"])
+def test_a_new_translator_takes_no_type_of_glusterfs(name, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    assert main(["new", name]) == 0
+    assert f"of the type features/my-{name}" in capsys.readouterr().out
+    monkeypatch.syspath_prepend(tmp_path / f"volgraph-{name}")
+    plugin = f"volgraph_{name.replace('-', '_')}:{name.title().replace('-', '')}"
+    assert main(["check", "--plugin", plugin, f"volgraph-{name}/example.vol"]) == 0

@@ -1,0 +1,456 @@
+"""The output of status, df and tree."""
+
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock
+
+import attrs
+import pytest
+
+import volgraph
+from tests.support.status_picture import PICTURE, drawn
+from volgraph import NodeStatus, Volume
+from volgraph.command import main
+from volgraph.commands.health_lines import line_of
+from volgraph.health import judged
+from volgraph.probing import SUSPECT_KEY
+from volgraph.shell_words import SpecWords
+from volgraph.translators import Afr, Memory, Posix
+from volgraph.units import human
+
+Run = Callable[..., tuple[int, str, str]]
+
+
+NEW = "volgraph: m.vol: a new mirror begins: if yours is not new, mount its disks first\n"
+
+
+@pytest.fixture
+def run(mirror_folder: Path, capsys: pytest.CaptureFixture[str]) -> Run:
+    def call(command: str, *arguments: str) -> tuple[int, str, str]:
+        status = main([command, "--set", f"dir={mirror_folder}", *arguments])
+        return status, *capsys.readouterr()
+
+    return call
+
+
+def told(run: Run) -> dict[str, dict[str, Any]]:
+    """The JSON status: every node by its name."""
+    nodes, todo = {}, [json.loads(run("status", "--format", "json", "m.vol")[1])]
+    while todo:
+        node = todo.pop()
+        nodes[node["name"]] = node
+        todo += node["children"]
+    return nodes
+
+
+def tree(out: str) -> list[str]:
+    """The lines of the tree: the verdict stands above it, and what to type below."""
+    return out.split("\n\n")[1].splitlines()
+
+
+# --- status ----------------------------------------------------------------------------------------------------------
+
+
+def test_status_shows_state_latency_and_room_of_each_brick(run: Run, tmp_path: Path) -> None:
+    status, out, error = run("status", "m.vol")
+    top, a, b = tree(out)
+    nodes = told(run)
+    room = os.statvfs(tmp_path)
+
+    assert (status, error) == (0, NEW)
+    assert top == "mirror (cluster/afr) up, 0 to be healed"
+    for line in (a, b):
+        assert " (storage/posix) up, " in line
+        assert " ms, " in line
+        assert line.endswith(" free")
+    assert nodes["mirror"]["latency"] is None
+    for name in "ab":
+        assert 0 < nodes[name]["latency"] < 10
+        assert nodes[name]["size"] == room.f_blocks * room.f_frsize
+        assert 0 < nodes[name]["free"] <= nodes[name]["size"]
+
+
+def test_status_says_which_brick_is_down_and_why_and_what_it_has_missed(run: Run, tmp_path: Path) -> None:
+    run("mkdir", "m.vol:/d")
+    (tmp_path / "b").rename(tmp_path / "away")
+    run("mkdir", "m.vol:/e")
+    status, out, _ = run("status", "m.vol")
+    nodes = told(run)
+
+    assert status == 0
+    (b,) = (line for line in out.splitlines() if line.startswith("└── b (storage/posix) down: "))
+    assert "No such file or directory" in b
+    assert f"{tmp_path}/b" in b
+    assert nodes["mirror"]["pending"] >= 1
+    assert nodes["b"]["state"] == "down"
+    assert nodes["b"]["latency"] is None
+    (tmp_path / "a").rename(tmp_path / "gone")
+    assert run("status", "m.vol")[0] == 1
+
+
+def test_status_says_which_copy_is_behind(run: Run, tmp_path: Path) -> None:
+    run("mkdir", "m.vol:/d")
+    (tmp_path / "b").rename(tmp_path / "away")
+    run("mkdir", "m.vol:/e")
+    (tmp_path / "away").rename(tmp_path / "b")
+    nodes = told(run)
+
+    assert nodes["a"]["health"] == []
+    assert nodes["b"]["health"] == [f"misses {nodes['mirror']['pending']}"]
+    assert nodes["mirror"]["pending"] >= 1
+    _, _, b = tree(run("status", "m.vol")[1])
+    assert b.startswith(f"└── b (storage/posix) up, misses {nodes['mirror']['pending']}, ")
+
+
+def test_status_says_what_a_mirror_waits_for_at_first_use(run: Run, tmp_path: Path) -> None:
+    """A server that takes the connection, and says nothing."""
+    (tmp_path / "m.vol").write_text(
+        "volume a\n  type storage/posix\n  option directory ${dir}/a\nend-volume\n"
+        "volume far\n  type protocol/client\n  option remote-host 127.0.0.1\n  option remote-port ${port}\n"
+        "  option remote-subvolume far\nend-volume\n"
+        "volume mirror\n  type cluster/afr\n  subvolumes a far\nend-volume\n"
+    )
+    with socket.create_server(("127.0.0.1", 0)) as mute:
+        given = ("--set", f"port={mute.getsockname()[1]}", "--wait", "0.3", "m.vol")
+        status, out, _ = run("status", *given)
+        _, _, error = run("ls", *given)
+
+    top, _, far = tree(out)
+    assert status == 1
+    why = "no copy here is known yet, and a new mirror needs every child: no word yet from far"
+    assert top == f"mirror (cluster/afr) unknown: {why}"
+    assert far == "└── far (protocol/client) unknown: no answer yet"
+    hangs = "the server on 127.0.0.1 hangs: `volgraph serve SPEC` on that machine names the process, and what helps"
+    assert error == f"volgraph: mirror is not up: far: no answer in 0.3 s ({hangs}); mirror: {why}\n"
+
+
+def test_status_names_each_server_that_is_down_though_all_are_on_one_host(run: Run, tmp_path: Path) -> None:
+    with socket.socket() as one, socket.socket() as two:  # nobody listens there, and nobody else gets these ports
+        servers = {}
+        for name, taken in (("one", one), ("two", two)):
+            taken.bind(("127.0.0.1", 0))
+            servers[name] = taken.getsockname()[1]
+        clients = "".join(
+            f"volume {name}\n  type protocol/client\n  option remote-host 127.0.0.1\n  option remote-port {port}\n"
+            "  option remote-subvolume brick\nend-volume\n"
+            for name, port in servers.items()
+        )
+        (tmp_path / "m.vol").write_text(
+            f"{clients}volume mirror\n  type cluster/afr\n  subvolumes one two\nend-volume\n"
+        )
+        status, out, _ = run("status", "m.vol")
+
+    assert status == 1
+    for name, port in servers.items():
+        assert f"{name} (127.0.0.1:{port})" in out.splitlines()[0]
+
+
+def test_a_full_directory_beside_an_empty_one_is_told_with_what_to_do(run: Run, tmp_path: Path) -> None:
+    """The first listing records it."""
+    (tmp_path / "a/photos").mkdir()
+    hint = "b is empty and a is not: heal --accept b fills it"
+
+    assert tree(run("status", "m.vol")[1])[0] == f"mirror (cluster/afr) up, {hint}, 0 to be healed"
+    assert told(run)["mirror"]["health"] == [hint]
+    assert run("heal", "--info", "m.vol")[1].splitlines()[-1] == f"mirror: {hint}"
+    assert run("ls", "m.vol") == (0, "photos\n", "")
+    assert run("heal", "--info", "m.vol")[1].splitlines()[-1] == "0 healed, 1 pending, 0 in conflict, 0 failed"
+    assert run("heal", "m.vol")[0] == 0
+    assert (tmp_path / "b/photos").is_dir()
+
+
+def test_a_copy_that_was_restored_from_a_backup_is_named_with_what_to_do(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "new").write_text("last week")
+    assert run("cp", "new", "m.vol:/f")[0] == 0
+    subprocess.run(["cp", "-a", "b", "backup"], check=True)
+    (tmp_path / "new").write_text("today")
+    assert run("cp", "new", "m.vol:/f")[0] == 0
+    shutil.rmtree(tmp_path / "b")
+    (tmp_path / "backup").rename(tmp_path / "b")
+    what = "it is an older state of itself: restored from a backup? (if it is to be filled: heal --accept b)"
+
+    assert tree(run("status", "m.vol")[1])[0] == f"mirror (cluster/afr) up, b kept out: {what}, 0 to be healed"
+    kept_out, command = run("heal", "--info", "m.vol")[1].splitlines()[-2:]
+    assert kept_out == f"kept out     b: {what}"
+    assert command.endswith("files that only it has come back, also if they were deleted since")
+    assert run("cat", "m.vol:/f")[1] == "today"
+    assert run("heal", "--accept", "b", "m.vol")[0] == 0
+    assert (tmp_path / "b/f").read_text() == "today"
+    assert tree(run("status", "m.vol")[1])[0] == "mirror (cluster/afr) up, 0 to be healed"
+
+
+def test_an_empty_mirror_and_one_that_is_to_be_healed_get_no_such_advice(run: Run, tmp_path: Path) -> None:
+    assert run("ls", "m.vol") == (0, "", NEW)
+    assert run("ls", "m.vol") == (0, "", "")
+    (tmp_path / "b").rename(tmp_path / "away")
+    run("mkdir", "m.vol:/d")
+    (tmp_path / "away").rename(tmp_path / "b")
+    status, out, error = run("heal", "--info", "m.vol")
+
+    assert (status, error) == (1, "")
+    assert out.splitlines()[-1] == "0 healed, 2 pending, 0 in conflict, 0 failed"
+
+
+@pytest.mark.anyio
+async def test_a_brick_that_is_suspect_or_full_says_so_here_and_behind_a_server(anyio_backend: str) -> None:
+    near, far = Memory("near"), Memory("far")
+    near.health = "up, suspect, full"  # type: ignore[attr-defined]
+    real = far.lookup
+
+    def lookup(*args: Any) -> Any:
+        reply = real(*args)
+        reply.value.xdata = {SUSPECT_KEY: 1}
+        return reply
+
+    async with volgraph.open(Afr("mirror", (near, far))) as vol:
+        far.lookup = lookup  # type: ignore[method-assign, assignment]
+        before = vol.status()
+        probed = await vol.probe()
+
+    assert [child.health for child in before.children] == [("suspect", "full"), ()]
+    assert [child.health for child in probed.children] == [("suspect", "full"), ("suspect",)]
+    assert before.children[0].latency is None
+    assert all(child.latency is not None for child in probed.children)
+
+
+@pytest.mark.both_loops
+@pytest.mark.anyio
+async def test_a_silent_brick_delays_no_other_answer(anyio_backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    import anyio
+
+    monkeypatch.setattr("volgraph.probing.PROBE_SECONDS", 0.05)
+    slow, quick = Memory("slow"), Memory("quick")
+
+    async def never(*args: Any) -> None:
+        await anyio.sleep_forever()
+
+    async with volgraph.open(Afr("mirror", (slow, quick))) as vol:
+        slow.lookup = never  # type: ignore[method-assign, assignment]
+        with anyio.fail_after(5):
+            probed = await vol.probe()
+        del slow.lookup
+
+    assert [child.latency is None for child in probed.children] == [True, False]
+
+
+def test_a_node_is_one_line_whatever_is_known_of_it() -> None:
+    node = NodeStatus("near", "storage/posix", "up", health=("suspect", "full"), latency=0.00123, size=2048, free=1024)
+    down = NodeStatus("far", "protocol/client", "down", reason="host: \x1b[31mrefused\n")
+
+    assert line_of(node) == "near (storage/posix) up, suspect, full, 1.2 ms, 1.0 KiB of 2.0 KiB free"
+    assert line_of(down) == "far (protocol/client) down: host: ?[31mrefused?"
+
+
+def test_a_latency_too_short_for_its_digits_is_not_told_as_none() -> None:
+    node = NodeStatus("near", "storage/posix", "up")
+    told = [line_of(attrs.evolve(node, latency=seconds)) for seconds in (0.0, 0.00004, 0.0001, 0.25)]
+
+    assert [line.partition(" up, ")[2] for line in told] == ["<0.1 ms", "<0.1 ms", "0.1 ms", "250.0 ms"]
+
+
+def test_sizes_are_told_as_people_read_them() -> None:
+    sizes = {0: "0 B", 1023: "1023 B", 1024: "1.0 KiB", 102_348: "99.9 KiB", 102_400: "100 KiB", 5 << 40: "5.0 TiB"}
+
+    assert {size: human(size) for size in sizes} == sizes
+    assert human(1 << 70) == "1048576 PiB"
+
+
+# --- df --------------------------------------------------------------------------------------------------------------
+
+
+def test_df_tells_the_room_of_volumes_for_people_and_for_programs(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "small.vol").write_text("volume m\n  type storage/memory\n  option size-limit 64MB\nend-volume\n")
+    status, out, error = run("df", "m.vol", "small.vol:/")
+    _, as_json, _ = run("df", "--format", "json", "m.vol", "small.vol")
+    posix, memory = json.loads(as_json)
+    room = os.statvfs(tmp_path)
+
+    assert (status, error) == (0, NEW)
+    lines = [line.split() for line in out.splitlines()]
+    assert lines[0] == ["VOLUME", "SIZE", "USED", "FREE", "USED", "%"]
+    assert [line[0] for line in lines[1:]] == ["m.vol:/", "small.vol:/"]
+    assert lines[2][1:3] == ["64.0", "MiB"]
+    assert posix["size"] == room.f_blocks * room.f_frsize
+    assert (memory["size"], memory["volume"]) == (64 << 20, "small.vol:/")
+    assert memory["used"] + memory["free"] == memory["size"]
+
+
+# --- tree ------------------------------------------------------------------------------------------------------------
+
+
+def test_tree_draws_names_in_order_with_links_and_counts(run: Run, tmp_path: Path) -> None:
+    run("mkdir", "-p", "m.vol:/b/deep/er", "m.vol:/a")
+    (tmp_path / "f").write_text("x")
+    os.symlink("../f", tmp_path / "link")
+    for place in ("m.vol:/b/deep/f", "m.vol:/c"):
+        run("cp", "f", place)
+    (tmp_path / "t").mkdir()
+    os.rename(tmp_path / "link", tmp_path / "t/link")
+    run("cp", "-r", "t", "m.vol:/b")
+
+    assert run("tree", "m.vol") == (
+        0,
+        "m.vol:/\n"
+        "├── a\n"
+        "├── b\n"
+        "│   ├── deep\n"
+        "│   │   ├── er\n"
+        "│   │   └── f\n"
+        "│   └── t\n"
+        "│       └── link -> ../f\n"
+        "└── c\n"
+        "\n"
+        "5 directories, 3 others\n",
+        "",
+    )
+    assert run("tree", "m.vol:/b/deep")[1].splitlines()[-1] == "1 directory, 1 other"
+    assert run("tree", "m.vol:/c") == (1, "", "volgraph: m.vol:/c: Not a directory\n")
+
+
+@pytest.mark.anyio
+async def test_the_health_of_a_real_brick_is_told(tmp_path: Path, anyio_backend: str) -> None:
+    (tmp_path / "brick").mkdir()
+    top = Posix("p", directory=str(tmp_path / "brick"))
+    async with volgraph.open(top) as vol:
+        assert isinstance(vol, Volume)
+        top.suspect = True
+        assert (await vol.probe()).health == ("suspect",)
+
+
+# --- status for cron, and for those who watch -------------------------------------------------------------------------
+
+
+def test_check_prints_nothing_if_all_is_well_and_else_the_verdict(run: Run, tmp_path: Path) -> None:
+    run("mkdir", "m.vol:/d")
+    well = run("status", "--check", "m.vol")
+    (tmp_path / "b").rename(tmp_path / "away")
+    status, out, error = run("status", "--check", "m.vol")
+
+    assert well == (0, "", "")
+    assert (status, error) == (1, "")
+    why = f"{tmp_path}/b: No such file or directory; mount the disk at {tmp_path}/b"
+    since = "if b was used without a since NOW, it has newer files: bring it back first"
+    assert (
+        re.sub(r"since \d\d:\d\d", "since NOW", out)
+        == f"m.vol: degraded: copy b is away ({why}); work goes on; {since}\n"
+    )
+    assert run("status", "m.vol")[0] == 0
+    assert run("status", "--check", "--format", "json", "m.vol")[0] == 2
+
+
+def test_the_warning_of_newer_files_ends_when_a_person_writes_without_the_copy_that_is_away(
+    run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A disk is dead, and each command would repeat it."""
+    run("mkdir", "m.vol:/d")
+    (tmp_path / "b").rename(tmp_path / "dead")
+    run("ls", "m.vol")
+    assert "if b was used without a since " in caplog.text
+    run("mkdir", "m.vol:/d/e")
+    caplog.clear()
+    run("ls", "m.vol")
+    assert "mirror works without b: " in caplog.text
+    assert "was used" not in caplog.text + run("status", "m.vol")[1]
+
+
+def test_a_copy_that_is_empty_beside_a_full_one_says_so_also_when_it_is_alone(
+    run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "a/beach.jpg").write_text("beach")
+    assert "b is empty and a is not" in run("status", "m.vol")[1]
+    (tmp_path / "a").rename(tmp_path / "away")
+
+    assert "b is empty, and a may have the files" in run("status", "m.vol")[1]
+    run("cat", "m.vol:/beach.jpg")
+    assert "b is empty, and a may have the files" in caplog.text
+
+
+def test_a_copy_that_the_spec_leaves_out_may_be_newer(
+    run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """So this one may be old, and every command says so."""
+    run("mkdir", "m.vol:/d")
+    (tmp_path / "alone.vol").write_text((tmp_path / "m.vol").read_text().replace("subvolumes a b", "subvolumes b"))
+    why = "is not in this spec and may have newer files (is the spec old? get the present one; lost? heal --forget a)"
+
+    said = run("status", "alone.vol")[1]
+    assert said.startswith(f"degraded: mirror: a {why}\n")
+    *_, command = said.partition("To type next:\n")[2].splitlines()
+    assert command.partition("#")[2] == " only if a is lost for good"
+    caplog.clear()
+    run("ls", "alone.vol")
+    assert "; lost? volgraph heal --forget a alone.vol)" in caplog.text
+    _, *words = command.partition("#")[0].split()
+    run(*words)
+    assert run("status", "alone.vol")[1].startswith("healthy")
+
+
+def test_status_ends_with_what_to_type_and_the_words_work(run: Run, tmp_path: Path) -> None:
+    """A shell takes them as they are, though the folder has a blank and a quote in its name."""
+    odd = tmp_path / "it's odd"
+    odd.mkdir()
+    (odd / "m.vol").write_text((tmp_path / "m.vol").read_text())
+    run("mkdir", "m.vol:/d")
+    (tmp_path / "b").rename(tmp_path / "away")
+    run("mkdir", "m.vol:/e")
+    (tmp_path / "away").rename(tmp_path / "b")
+    _, out, _ = run("status", f"{odd}/m.vol")
+    line, purpose = out.splitlines()[-1].split("  # ")
+    subprocess.run(["bash", "-c", line.replace("volgraph", f"{sys.executable} -m volgraph", 1)], check=True)
+
+    assert purpose == "brings it up to date"
+    assert (tmp_path / "b/e").is_dir()
+    healed = run("status", "m.vol")[1]
+    assert healed.startswith("healthy\n")
+    assert re.search(r"last heal: \d\d:\d\d; last comparison of all files: never$", healed)
+
+
+def test_watch_tells_a_copy_that_is_away_once_though_the_next_look_knows_another_reason(
+    run: Run, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first look may see the copy go. The next one finds it gone, and may wonder whether it was used meanwhile."""
+    a, spec = NodeStatus("a", "storage/posix", "up"), SpecWords("m.vol", ())
+    gone = NodeStatus("b", "storage/posix", "down", reason="it has just gone", away_since=0.0)
+    missing = attrs.evolve(gone, reason="there is none", away_since=None, may_be_newer=True)
+    looks = [
+        judged(NodeStatus("m", "cluster/afr", "up", is_mirror=True, children=(a, b)), spec)
+        for b in (gone, missing, attrs.evolve(a, name="b"))
+    ]
+    monkeypatch.setattr("volgraph.commands.status._health", AsyncMock(side_effect=[*looks, KeyboardInterrupt]))
+    monkeypatch.setattr("volgraph.commands.status.WATCH_SECONDS", 0)
+
+    _, out, _ = run("status", "--watch", "m.vol")
+
+    assert [line.split(" ", 2)[2].split(" since")[0] for line in out.splitlines()] == [
+        *("degraded: copy b is away", "healthy")
+    ]
+
+
+def test_watch_tells_each_change_once(run: Run, tmp_path: Path) -> None:
+    run("mkdir", "m.vol:/d")
+    words = [sys.executable, "-m", "volgraph", "status", "--watch", "--set", f"dir={tmp_path}", "m.vol"]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as watching:
+        assert watching.stdout is not None
+        first = watching.stdout.readline()
+        (tmp_path / "b").rename(tmp_path / "away")
+        second = watching.stdout.readline()
+        (tmp_path / "away").rename(tmp_path / "b")
+        third = watching.stdout.readline()
+        watching.terminate()
+        assert watching.stdout.read() == ""
+
+    assert [line.split(" ", 2)[2].split(" (")[0].strip() for line in (first, second, third)] == [
+        *("healthy", "degraded: copy b is away", "healthy")
+    ]
+
+
+def test_the_picture_in_the_readme_is_what_status_prints() -> None:
+    assert PICTURE.read_text() == drawn(), "draw it anew: python -m tests.support.status_picture"

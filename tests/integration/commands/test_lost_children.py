@@ -1,0 +1,149 @@
+"""A program that keeps a mirror open is told when a copy goes and comes back, and what is down when nothing works."""
+
+from __future__ import annotations
+
+import errno
+import logging
+from pathlib import Path
+
+import anyio
+import pytest
+
+import volgraph
+from tests.support.cluster.bench import Switch
+from volgraph.translators import Afr, Memory, Posix
+from volgraph.translators.storage.posix import health
+
+pytestmark = pytest.mark.anyio
+
+
+async def test_the_log_has_one_line_for_each_change(caplog: pytest.LogCaptureFixture) -> None:
+    a, b = (Switch(name, (Memory(f"{name}-disk"),)) for name in "ab")
+    with caplog.at_level(logging.WARNING, "volgraph"):
+        async with volgraph.open(Afr("mirror", (a, b))) as vol:
+            assert caplog.messages == []
+            for _ in range(2):
+                b.turn(False)
+                b.turn(False)
+                await vol.write_bytes("/f", b"x")
+                b.turn(True)
+    assert caplog.messages == ["mirror has lost b: switched off", "mirror has b back"] * 2
+
+
+async def test_enotconn_names_the_nodes_that_are_down() -> None:
+    a, b = (Switch(name, (Memory(f"{name}-disk"),)) for name in "ab")
+    top = Afr("mirror", (a, b), quorum_type="fixed", quorum_count=2)
+    async with volgraph.open(top) as vol, await vol.open("/f", "w") as file:
+        b.turn(False)
+        for call in (vol.read_bytes("/f"), vol.mkdir("/d"), file.write(b"x")):
+            with pytest.raises(OSError, match=r"is not connected \(b: switched off; mirror: .*\)") as caught:
+                await call
+            assert caught.value.errno == errno.ENOTCONN
+        b.turn(True)
+
+
+@pytest.mark.both_loops
+async def test_disks_that_are_back_are_used_by_the_next_call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without waiting for a check that comes by itself. While they are away, no call looks twice in a second."""
+    monkeypatch.setattr(health, "RETRY_SECONDS", 1000.0)
+    checks = []
+    open_again = Posix._open_again
+    monkeypatch.setattr(Posix, "_open_again", lambda brick: checks.append(brick.name) or open_again(brick))
+    disks = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    async with volgraph.open(Afr("mirror", disks)) as vol:
+        await vol.write_bytes("/f", b"text")
+        for disk in disks:
+            (tmp_path / disk.name).rename(tmp_path / f"{disk.name}-away")
+        for disk in disks:
+            disk.look_at_place()
+        for _ in range(5):
+            with pytest.raises(OSError, match=r"a: .*/a: No such file or directory; b: .*/b: No such file or dir"):
+                await vol.read_bytes("/f")
+            await anyio.sleep(0.01)
+        for disk in disks:
+            (tmp_path / f"{disk.name}-away").rename(tmp_path / disk.name)
+        await anyio.sleep(health.LOOK_SECONDS)
+        assert await vol.read_bytes("/f") == b"text"
+        assert all(checks.count(name) <= 3 for name in "ab")
+
+
+async def lose(*disks: Posix) -> None:
+    for disk in disks:
+        Path(disk.directory).rename(f"{disk.directory}-away")
+        disk.look_at_place()
+
+
+def bring_back(*disks: Posix) -> None:
+    for disk in disks:
+        Path(f"{disk.directory}-away").rename(disk.directory)
+
+
+@pytest.mark.both_loops
+async def test_an_open_file_goes_on_after_all_disks_were_away(tmp_path: Path) -> None:
+    disks = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    async with volgraph.open(Afr("mirror", disks)) as vol, await vol.open("/f", "a+b") as file:
+        await file.write(b"1")
+        await lose(*disks)
+        with pytest.raises(OSError, match="No such file or directory"):
+            await file.write(b"?")
+        bring_back(*disks)
+        await anyio.sleep(health.LOOK_SECONDS)
+        await file.write(b"2")
+        assert await vol.read_bytes("/f") == b"12"
+        await vol.heal()  # one disk may have been back a moment earlier
+    assert [(tmp_path / name / "f").read_bytes() for name in "ab"] == [b"12", b"12"]
+
+
+@pytest.mark.both_loops
+@pytest.mark.parametrize("written", [True, False])
+async def test_a_program_that_has_read_the_newer_disk_does_not_go_on_with_the_older_one(tmp_path, written) -> None:
+    """An earlier program has made the changes that the older disk misses."""
+
+    def disks() -> list[Posix]:
+        return [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
+
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    async with volgraph.open(Afr("mirror", earlier := disks())) as vol:
+        await vol.write_bytes("/f", b"first")
+        await vol.fsync("/")
+        await lose(earlier[1])
+        if written:
+            await vol.write_bytes("/f", b"second")
+    a, b = disks()
+    async with volgraph.open(Afr("mirror", [a, b])) as vol:
+        seen = await vol.read_bytes("/f")
+        await anyio.wait_all_tasks_blocked()
+        await lose(a)
+        bring_back(b)
+        await anyio.sleep(health.LOOK_SECONDS)
+        if written:
+            with pytest.raises(OSError, match="b misses changes that a has: bring that back"):
+                await vol.read_bytes("/f")
+            bring_back(a)
+            await anyio.sleep(health.LOOK_SECONDS)
+            assert (await vol.heal()).clean
+            await lose(a)
+        assert await vol.read_bytes("/f") == seen == (b"second" if written else b"first")
+
+
+@pytest.mark.both_loops
+async def test_a_heal_of_a_mirror_that_is_down_fails_and_names_the_copy_to_bring_back(tmp_path: Path) -> None:
+    a, b = disks = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    async with volgraph.open(Afr("mirror", disks)) as vol:
+        await lose(b)
+        await vol.write_bytes("/f", b"new")
+        await lose(a)
+        bring_back(b)
+        await anyio.sleep(health.LOOK_SECONDS)
+        with pytest.raises(OSError, match="b misses changes that a has: bring that back"):
+            await vol.heal()
+        bring_back(a)
+        await anyio.sleep(health.LOOK_SECONDS)
+        assert "/f" in [item.path for item in (await vol.heal()).healed]

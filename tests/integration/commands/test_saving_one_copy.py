@@ -1,0 +1,31 @@
+"""What is left to read of a disk that was full, when the other one is lost."""
+
+import errno
+import os
+
+import volgraph
+from tests.support.attaching.scene import mirror
+from volgraph.command import main
+
+
+def test_a_part_of_a_file_is_named_when_one_copy_is_saved(tmp_path, monkeypatch, capsys):
+    spec = mirror(tmp_path)
+
+    def full(*args):
+        raise OSError(errno.ENOSPC, "full")
+
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/whole", b"whole")
+        with vol.open("/video", "wb") as file:
+            file.write(b"first")
+            with monkeypatch.context() as patch:
+                patch.setattr(vol.graph.node("b"), "writev", full)
+                file.write(b"second")
+                (tmp_path / "a").rename(tmp_path / "away")
+    capsys.readouterr()
+
+    assert main(["cp", "-r", "--copy", "b", f"{spec}:/", str(tmp_path / "saved")]) == 1
+
+    (told,) = capsys.readouterr().err.splitlines()
+    assert f"{spec}:/video: b may have only a part of this file" in told
+    assert sorted(os.listdir(tmp_path / "saved")) == ["video", "whole"]

@@ -1,0 +1,250 @@
+"""Every example spec passes a bare `volgraph check`, and the three faces of one mirror are one graph."""
+
+import importlib.util
+import json
+import os
+import random
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import AsyncExitStack, ExitStack
+from pathlib import Path
+
+import pytest
+
+import volgraph
+from tests.support.paths import ROOT
+from volgraph import Graph, Spec, link, load, parse, volspec
+from volgraph.command import main
+from volgraph.graph import Translator, render
+from volgraph.translators import Server
+
+EXAMPLES = ROOT / "examples"
+SPECS = sorted(
+    path
+    for suffix in ("*.vol", "*.yaml")
+    for path in EXAMPLES.rglob(suffix)
+    if not {"later", "broken"} & set(path.relative_to(EXAMPLES).parts) and "${" not in path.read_text()
+)
+"""The specs that need no parameters. test_trees_page.py runs the others."""
+LATER = sorted((EXAMPLES / "later").glob("*.vol"))
+
+
+def test_there_are_at_least_ten_examples() -> None:
+    assert len(SPECS) >= 10
+
+
+def test_every_example_stands_in_their_readme() -> None:
+    text = (EXAMPLES / "README.md").read_text()
+
+    assert [path.name for path in SPECS if f"`{path.name}`" not in text] == []
+    folders = [path.name for path in EXAMPLES.iterdir() if path.is_dir() and not path.name.startswith(("_", "."))]
+    assert [name for name in folders if f"`{name}/`" not in text] == []
+
+
+@pytest.mark.parametrize("path", SPECS, ids=lambda path: path.name)
+def test_an_example_checks_clean(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    status = main(["check", str(path)])
+    out, err = capsys.readouterr()
+
+    assert (status, out.startswith(f"{path}: ok, ")) == (0, True)
+    assert all(": warning: " in line for line in err.splitlines())
+    if path.name != "stock-glusterfs-client.vol":  # a stock file has options that mean nothing here
+        expected = ("copies is enough to go on", "the password goes over the network")
+        assert [line for line in err.splitlines() if not any(each in line for each in expected)] == []
+
+
+@pytest.mark.parametrize("path", LATER, ids=lambda path: path.name)
+def test_an_example_for_later_is_refused_for_its_type_alone(path: Path) -> None:
+    with pytest.raises(volspec.SpecError) as caught:
+        link(load(path))
+
+    assert ["not supported here" in problem.message for problem in caught.value.problems] == [True]
+
+
+@pytest.mark.parametrize("path", SPECS, ids=lambda path: path.name)
+def test_an_example_prints_and_reads_back_equal(path: Path) -> None:
+    spec: Spec = load(path)
+
+    assert parse(spec.to_vol()) == spec
+    assert volspec.parse_yaml(spec.to_yaml()) == spec
+
+
+def test_the_three_faces_of_one_mirror_are_one_graph() -> None:
+    found = importlib.util.spec_from_file_location("mirror_example", EXAMPLES / "mirror.py")
+    assert found is not None
+    assert found.loader is not None
+    module = importlib.util.module_from_spec(found)
+    found.loader.exec_module(module)
+
+    def told(top: Translator) -> list[tuple[object, ...]]:
+        nodes = json.loads(render.as_json(top))["volumes"]
+        return [(node["name"], node["options"], node["children"]) for node in nodes]
+
+    faces = [link(load(EXAMPLES / name)).top for name in ("mirror.vol", "mirror.yaml")]
+    faces.append(Graph(module.mirror()).top)
+
+    assert told(faces[0]) == told(faces[1]) == told(faces[2])
+    assert len(told(faces[0])) == 3
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments"), [("pandas_mirror.py", []), ("pandas_glusterfs.py", []), ("mirror.py", ["a", "b"])]
+)
+def test_an_example_without_its_arguments_tells_its_usage(name: str, arguments: list[str]) -> None:
+    done = subprocess.run([sys.executable, EXAMPLES / name, *arguments], capture_output=True, text=True)
+
+    assert done.returncode == 1
+    assert done.stderr.startswith(f"usage: python {name} ")
+    assert "Traceback" not in done.stderr
+
+
+@pytest.mark.anyio
+async def test_two_servers_let_in_who_knows_the_password(tmp_path: Path) -> None:
+    """Both servers of the example run here, each on a port of its own."""
+    served = (EXAMPLES / "server-with-password.vol").read_text().replace("0.0.0.0", "127.0.0.1")
+    mirror = (EXAMPLES / "two-servers.vol").read_text()
+    async with AsyncExitStack() as servers:
+        for name in ("one", "two"):
+            (tmp_path / name).mkdir()
+            spec = served.replace("/srv/brick", str(tmp_path / name)).replace("24007", "0")
+            graph = await servers.enter_async_context(link(parse(spec)))
+            (server,) = graph.find(Server)
+            port = "  option remote-port"
+            mirror = mirror.replace(f"{name}.example\n{port} 24007", f"127.0.0.1\n{port} {server.port}")
+
+        async with volgraph.open(mirror) as volume:
+            await volume.write_bytes("/f", b"text")
+        assert [(tmp_path / name / "f").read_bytes() for name in ("one", "two")] == [b"text"] * 2
+        with pytest.raises(OSError, match="wrong password"):
+            async with volgraph.open(mirror.replace("password secret", "password guessed")):
+                pass
+
+
+def home_of(tmp_path: Path, **disks: dict[str, bytes]) -> str:
+    """The spec of the example, over disks that have these files."""
+    (tmp_path / "home-names").mkdir()
+    for disk, files in disks.items():
+        (tmp_path / disk).mkdir()
+        for name, data in files.items():
+            (tmp_path / disk / name).parent.mkdir(exist_ok=True)
+            (tmp_path / disk / name).write_bytes(data)
+    spec = tmp_path / "home.vol"
+    text = (EXAMPLES / "home.vol").read_text()
+    spec.write_text(re.sub(r"directory /\w+/", f"directory {tmp_path}/", text))
+    return str(spec)
+
+
+def test_old_disks_become_one_tree_with_each_photo_twice(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    disks = {
+        "red": {"2019/a.JPG": b"1", "letter.txt": b"2"},
+        "blue": {"2019/b.jpg": b"3"},
+        "black": {"songs/s.mp3": b"4", "2020/c.jpg": b"5"},
+    }
+    spec = home_of(tmp_path, **disks)
+
+    assert main(["heal", "--adopt", spec]) == 0
+    assert f"1 file has fewer copies than the pattern asks for. To make them: volgraph balance {spec}" in said(capsys)
+    assert main(["status", "--check", spec]) == 1
+    main(["status", spec])
+    assert f"volgraph balance {spec}" in said(capsys)
+    assert main(["balance", spec]) == 0
+    assert main(["status", "--check", spec]) == 0
+
+    with volgraph.open_sync(spec) as vol:
+        for name, data in [each for files in disks.values() for each in files.items()]:
+            assert vol.read_bytes(f"/{name}") == data
+    for disk in ("red", "blue"):
+        assert {path.name for path in (tmp_path / disk).rglob("*.[jJ]*")} == {"a.JPG", "b.jpg", "c.jpg"}
+
+
+def test_a_file_loses_a_copy_only_on_request(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    spec = home_of(tmp_path, red={"letter.txt": b"dear"}, blue={"a.jpg": b"1"}, black={"s.mp3": b"2"})
+    assert main(["heal", "--adopt", spec]) == 0
+    assert "fewer copies" not in said(capsys)
+
+    assert main(["balance", spec]) == 0
+    assert f"volgraph balance --fewer-copies {spec}" in said(capsys)
+    assert {path.parent.name for path in tmp_path.glob("[rb]*/letter.txt")} == {"red", "blue"}
+    assert main(["balance", "--fewer-copies", spec]) == 0
+    assert {path.parent.name for path in tmp_path.glob("[rb]*/letter.txt")} == {"black"}
+
+
+def test_a_backup_on_another_disk_stays(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    red, black = {"a.txt": b"same", "b.txt": b"one"}, {"a.txt": b"same", "b.txt": b"two"}
+    assert main(["heal", "--adopt", home_of(tmp_path, red=red, blue={"c.jpg": b"1"}, black=black)]) == 0
+
+    told = said(capsys)
+    assert "(as a.from-black.txt, with the same bytes)" in told
+    assert "(as b.from-black.txt, " in told
+    assert (tmp_path / "black/a.from-black.txt").read_bytes() == b"same"
+
+
+def said(capsys: pytest.CaptureFixture[str]) -> str:
+    return capsys.readouterr().out
+
+
+def free_tens() -> int:
+    """A number, of which 10 times it plus 1, 2 and 3 are free ports. By chance: another run of the tests may look for
+    some at the same time."""
+    for tens in random.sample(range(2500, 3200), 700):
+        with ExitStack() as stack:
+            try:
+                for number in (1, 2, 3):
+                    stack.enter_context(socket.create_server(("127.0.0.1", 10 * tens + number)))
+            except OSError:
+                continue
+            return tens
+    raise AssertionError("no free ports")
+
+
+def test_three_servers_are_started_as_their_example_says(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    text = (EXAMPLES / "three-servers.vol").read_text().replace("2410", str(free_tens()))
+    (tmp_path / "three-servers.vol").write_text(text)
+    shutil.copy(EXAMPLES / "served.vol", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    script = "\n".join(re.findall(r"^#   (.*)", text, re.MULTILINE))
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    servers = subprocess.Popen(
+        ["bash", "-c", f"{script}\nwait"],
+        env={**os.environ, "PATH": path},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        start_new_session=True,
+    )
+    try:
+        assert servers.stdout is not None
+        for _ in range(3):
+            assert servers.stdout.readline().startswith(b"serving brick on 127.0.0.1:")
+        assert main(["cp", "served.vol", "three-servers.vol:/f"]) == 0
+        assert capsys.readouterr().err.endswith(": a new mirror begins: if yours is not new, mount its disks first\n")
+        assert [(tmp_path / f"brick{number}/f").exists() for number in (1, 2, 3)] == [True] * 3
+        (tmp_path / "wrong.vol").write_text(text.replace("remote-subvolume brick", "remote-subvolume brook"))
+        assert main(["ls", "--wait", "2", "wrong.vol:/"]) == 1
+    finally:
+        os.killpg(servers.pid, signal.SIGTERM)
+        _, logged = servers.communicate(timeout=30)
+    assert re.search(rb"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d+ WARNING .* may not attach", logged, re.MULTILINE)
+
+
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="NOT RUN: systemd-analyze (apt install systemd)")
+@pytest.mark.parametrize("unit", sorted(EXAMPLES.rglob("*.service")), ids=lambda unit: unit.name)
+def test_systemd_takes_the_unit(unit: Path, tmp_path: Path) -> None:
+    text = unit.read_text().replace("/usr/local/bin/volgraph", shutil.which("true") or "")
+    instance = tmp_path / unit.name.replace("@", "@photos")
+    instance.write_text(text)
+    done = subprocess.run(["systemd-analyze", "verify", instance], capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stdout + done.stderr) == (0, "")
+
+
+def test_only_who_has_copies_on_servers_hears_what_two_of_them_risk(capsys: pytest.CaptureFixture[str]) -> None:
+    """Of two disks at one machine all programs reach both, so there is nothing to be done."""
+    main(["check", f"{EXAMPLES}/mirror.vol"])
+    assert capsys.readouterr().err == ""
+    main(["check", f"{EXAMPLES}/two-servers.vol"])
+    assert "1 of 2 copies is enough to go on: machines that reach" in capsys.readouterr().err

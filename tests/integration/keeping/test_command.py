@@ -1,0 +1,235 @@
+"""`volgraph keep` as a process: how it is started, what it tells others, and how it ends."""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.volumes import MIRROR
+from volgraph.command import main
+from volgraph.commands.serve import unsaid_warnings
+from volgraph.graph import link
+from volgraph.volspec import parse
+
+EVENT = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3} [A-Z]+ (.*)")
+RECORDER = (
+    "import os; print({k: v for k, v in os.environ.items() if k.startswith('VOLGRAPH_')}, file=open('told', 'a'))"
+)
+
+Start = Callable[..., "Keep"]
+
+
+class Keep:
+    def __init__(self, folder: Path, *words: str, command: str = "keep", spec: str = "", **environment: str) -> None:
+        self.process = subprocess.Popen(
+            [sys.executable, "-m", "volgraph", command, f"--set=dir={folder}", *words],
+            env={**os.environ, **environment},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+        assert self.process.stdin is not None
+        self.process.stdin.write(spec)
+        self.process.stdin.close()
+
+    def read_until(self, text: str) -> list[str]:
+        """The events up to the first with this text."""
+        assert self.process.stderr is not None
+        found = list[str]()
+        for line in self.process.stderr:
+            match = EVENT.fullmatch(line.rstrip("\n"))
+            assert match, line
+            found.append(match[1])
+            if text in line:
+                return found
+        raise AssertionError(f"no {text!r}, but {found}")
+
+    def end(self, number: int = signal.SIGTERM) -> int:
+        self.process.send_signal(number)
+        return self.process.wait(30)
+
+
+@pytest.fixture
+def keep(mirror_folder: Path) -> Iterator[Start]:
+    started = list[Keep]()
+
+    def start(*words: str, **options: str) -> Keep:
+        started.append(Keep(mirror_folder, *words, **options))
+        return started[-1]
+
+    yield start
+    for each in started:
+        if each.process.poll() is None:
+            each.process.kill()
+            each.process.wait(30)
+        for stream in (each.process.stdout, each.process.stderr):
+            assert stream is not None
+            stream.close()
+
+
+def write(folder: Path, name: str, text: str) -> None:
+    (folder / "text").write_text(text)
+    assert main(["cp", f"--set=dir={folder}", "text", f"m.vol:/{name}"]) == 0
+
+
+def test_it_heals_and_tells_the_log_and_a_command(mirror_folder: Path, keep: Start) -> None:
+    odd = "odd\n$(touch hacked)\x1b[2J"
+    write(mirror_folder, "first", "old")
+    (mirror_folder / "b").rename(mirror_folder / "away")
+    write(mirror_folder, odd, "new")
+    process = keep("--on-event", f'{sys.executable} -c "{RECORDER}"', "m.vol")
+    lost = process.read_until("works without")
+    (mirror_folder / "away").rename(mirror_folder / "b")
+    healed = process.read_until("healed")
+
+    assert process.end() == 0
+    assert lost == [f"mirror works without b: {mirror_folder}/b: No such file or directory"]
+    assert healed == ["mirror has b back", r"mirror has healed /odd\n$(touch hacked)\x1b[2J on b"]
+    assert (mirror_folder / "b" / odd).read_text() == "new"
+    told = [eval(line) for line in (mirror_folder / "told").read_text().splitlines()]
+    assert [each["VOLGRAPH_EVENT"] for each in told] == ["lost", "back", "healed"]
+    assert [each["VOLGRAPH_TEXT"] for each in told] == [*lost, *healed]
+    assert {each["VOLGRAPH_SPEC"] for each in told} == {"m.vol"}
+    assert told[0]["VOLGRAPH_COPY"] == "b"
+    assert not (mirror_folder / "hacked").exists()
+
+
+def test_serve_keeps_the_mirror_that_it_serves(mirror_folder: Path, keep: Start) -> None:
+    write(mirror_folder, "first", "old")
+    (mirror_folder / "b").rename(mirror_folder / "away")
+    write(mirror_folder, "first", "new")
+    (mirror_folder / "served.vol").write_text(
+        MIRROR + "volume server\n type protocol/server\n option listen-port 0\n subvolumes mirror\nend-volume\n"
+    )
+    process = keep("served.vol", command="serve")
+    process.read_until("works without b")
+    (mirror_folder / "away").rename(mirror_folder / "b")
+
+    assert process.read_until("healed") == ["mirror has b back", "mirror has healed /first on b"]
+    assert process.end() == 0
+
+
+def test_the_service_manager_is_told_how_it_is(mirror_folder: Path, keep: Start) -> None:
+    write(mirror_folder, "first", "old")
+    (mirror_folder / "b").rename(mirror_folder / "away")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(str(mirror_folder / "notify"))
+        manager.settimeout(30)
+        process = keep("m.vol", NOTIFY_SOCKET=str(mirror_folder / "notify"))
+
+        def next_message() -> str:
+            return manager.recv(1000).decode()
+
+        assert [next_message(), next_message()] == ["READY=1", "STATUS=mirror is up, without b"]
+        process.process.send_signal(signal.SIGINT)
+        assert next_message() == "STOPPING=1"
+        assert process.process.wait(30) == 0
+
+
+def test_it_takes_the_spec_from_stdin_and_ends_when_nobody_uses_it(mirror_folder: Path, keep: Start) -> None:
+    began = time.monotonic()
+    process = keep("--until-idle", "1", "-", spec=MIRROR)
+
+    assert process.process.wait(30) == 0
+    assert time.monotonic() - began > 1
+    assert process.process.stdout is not None
+    assert process.process.stdout.read() == "keeping mirror\n"
+
+
+@pytest.mark.parametrize(
+    ("words", "spec", "said"),
+    [
+        (["-"], "", "there is nothing on stdin"),
+        (["-"], "volume m\n  type storage/posixx\nend-volume\n", "<stdin>:2:8: unknown type"),
+        (["none.vol"], "", "No such spec"),
+        (["--on-event", "no-such-program x", "m.vol"], "", "no such program"),
+        (["--on-event", "'", "m.vol"], "", "close the quotes"),
+        (["--until-idle", "soon", "m.vol"], "", "not a time"),
+        (["--verify-every", "30", "none.vol"], "", "--verify-every 30 means 30 seconds; 30d means days"),
+    ],
+)
+def test_bad_input_is_one_sentence(
+    mirror_folder: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    words: list[str],
+    spec: str,
+    said: str,
+) -> None:
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(spec.encode())))
+
+    assert main(["keep", f"--set=dir={mirror_folder}", *words]) in (1, 2)
+    assert said in capsys.readouterr().err
+
+
+def test_a_volume_that_another_program_has_open_is_waited_for(mirror_folder: Path, keep: Start) -> None:
+    first = keep("m.vol")
+    assert first.process.stdout is not None
+    assert first.process.stdout.readline() == "keeping mirror\n"
+    second, third = keep("m.vol"), keep("m.vol")
+    for each in (second, third):
+        (told,) = each.read_until("takes over")
+        assert f"in use by pid {first.process.pid} (volgraph keep " in told
+
+    assert third.end() == 0  # it ends while it waits
+    assert first.end() == 0
+    assert second.process.stdout is not None
+    assert second.process.stdout.readline() == "keeping mirror\n"
+
+
+def test_a_program_that_must_have_the_disks_says_at_once_whom_it_waits_for(mirror_folder: Path, keep: Start) -> None:
+    (mirror_folder / "served.vol").write_text(
+        MIRROR + "volume server\n type protocol/server\n option listen-port 0\n subvolumes mirror\nend-volume\n"
+    )
+    first = keep("m.vol")
+    assert first.process.stdout is not None
+    assert first.process.stdout.readline() == "keeping mirror\n"
+    second = keep("served.vol", command="serve")
+    (told,) = second.read_until("this program waits")
+    assert f"in use by pid {first.process.pid} (volgraph keep " in told
+
+    assert first.end() == 0
+    assert second.process.stdout is not None
+    assert second.process.stdout.readline().startswith("serving mirror on ")
+
+
+def test_a_program_that_must_have_the_disks_says_how_to_wake_their_owner(mirror_folder: Path, keep: Start) -> None:
+    first = keep("m.vol").process
+    assert first.stdout is not None
+    assert first.stdout.readline() == "keeping mirror\n"
+    (mirror_folder / "served.vol").write_text(
+        MIRROR + "volume server\n type protocol/server\n option listen-port 0\n subvolumes mirror\nend-volume\n"
+    )
+    first.send_signal(signal.SIGSTOP)
+    second = keep("served.vol", command="serve").process
+
+    assert second.wait(30) == 1
+    assert second.stderr is not None
+    assert f"`kill -CONT {first.pid}` lets it go on" in second.stderr.read()
+
+
+def test_serve_repeats_no_warning_that_a_client_has_logged() -> None:
+    client = (
+        "volume far\n type protocol/client\n option remote-host nas\n option remote-subvolume b\n"
+        " option username anna\n option password secret\nend-volume\n"
+    )
+    server = (
+        "volume server\n type protocol/server\n option auth.login.far.allow anna\n option auth.login.anna.password s\n"
+        " option transport.socket.bind-address nas\n"
+        " subvolumes far\nend-volume\n"
+    )
+    graph = link(parse(client + server))
+
+    assert any(text.startswith("volume far: the password") for text in graph.warnings)
+    assert [text.partition(": the password")[0] for text in unsaid_warnings(graph)] == ["volume server"]

@@ -1,0 +1,255 @@
+"""The file system of one disk finds a file or a directory damaged: only fsck can change anything about it."""
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import volgraph
+from tests.support.scenarios.damaged_disk import DamagedDisk
+from tests.support.scenarios.histories import away
+from tests.support.storage.sick import seams_with
+from volgraph.commands.heal import _what_helps
+from volgraph.healing import kept_out
+from volgraph.shell_words import SpecWords
+from volgraph.translators import Afr, Posix
+from volgraph.volume_sync import VolumeSync
+
+
+@pytest.fixture(params=[errno.EBADMSG, errno.EUCLEAN, errno.EIO], ids=errno.errorcode.get)
+def disk(request: pytest.FixtureRequest) -> DamagedDisk:
+    return DamagedDisk(request.param)
+
+
+@contextmanager
+def opened(disk: DamagedDisk, *copies: Path) -> Iterator[VolumeSync]:
+    bricks = [Posix(copy.name, directory=str(copy)) for copy in copies]
+    with volgraph.open_sync(Afr("mirror", bricks, self_heal_daemon=False), seams=seams_with(disk)) as volume:
+        yield volume
+
+
+@pytest.fixture
+def damaged(disk: DamagedDisk, a: Path, b: Path) -> DamagedDisk:
+    """Two copies with three files, of which one is damaged on b."""
+    with opened(disk, a, b) as vol:
+        vol.mkdir("/d")
+        for name in ("bad", "x", "y"):
+            vol.write_bytes(f"/d/{name}", b"old")
+        assert vol.heal(verify=True).clean
+    disk.damage(b / "d" / "bad")
+    return disk
+
+
+def said(vol: VolumeSync) -> dict[str, str]:
+    report = vol.heal()
+    assert not report.pending
+    return {str(item.path): item.reason for item in report.failed}
+
+
+def test_a_listing_of_the_damaged_copy_alone_shows_all_names(damaged: DamagedDisk, a: Path, b: Path) -> None:
+    a.rename(a.with_name("lost"))
+    with opened(damaged, a, b) as vol:
+        assert sorted(vol.listdir("/d")) == ["bad", "x", "y"]
+        assert vol.read_bytes("/d/x") == b"old"
+        with pytest.raises(OSError) as refusal:
+            vol.read_bytes("/d/bad")
+        assert refusal.value.errno in (errno.EBADMSG, errno.EUCLEAN)
+
+
+def test_a_heal_goes_on_with_all_others_and_names_the_damaged_file(damaged: DamagedDisk, a: Path, b: Path) -> None:
+    (a / "d" / "x").write_bytes(b"edited on a")
+    (a / "d" / "new").write_bytes(b"new on a")
+    os.utime(a / "d" / "x", (2e9, 2e9))
+    with opened(damaged, a, b) as vol:
+        report = vol.heal(verify=True)
+        assert [(str(item.path), item.blamed) for item in report.failed] == [("/d/bad", ("b",))]
+        assert not report.pending
+        assert (b / "d" / "x").read_bytes() == b"edited on a"
+        assert (b / "d" / "new").read_bytes() == b"new on a"
+        health = vol.health()
+        assert health.sentence == "degraded: copy b cannot read /d/bad: its file system is damaged"
+        assert [each.line.split()[0] for each in health.commands] == ["fsck", "volgraph"]
+        assert said(vol) == {"/d/bad": "damaged on the disk of b"}  # without an end of heals that change nothing
+    damaged.fsck()
+    with opened(damaged, a, b) as vol:
+        assert vol.heal().clean
+        assert vol.health().verdict == "healthy"
+
+
+@pytest.mark.parametrize("disk", [errno.EBADMSG], ids=errno.errorcode.get, indirect=True)
+@pytest.mark.parametrize("change", ["overwrite", "replace", "remove", "move"])
+@pytest.mark.parametrize("heals", [False, True])
+@pytest.mark.parametrize("left", ["the old file", "nothing"])
+def test_what_was_changed_meanwhile_stays_so(
+    damaged: DamagedDisk, a: Path, b: Path, change: str, heals: bool, left: str
+) -> None:
+    """The rest of the damaged disk can be used alone. Once it is repaired, it gets the change, whatever fsck left."""
+    with opened(damaged, a, b) as vol:
+        if change == "overwrite":
+            vol.write_bytes("/d/bad", b"newer")
+        elif change == "replace":
+            vol.write_bytes("/d/tmp", b"newer")
+            vol.replace("/d/tmp", "/d/bad")
+        elif change == "remove":
+            vol.unlink("/d/bad")
+        else:
+            vol.rename("/d/bad", "/d/moved")
+        if heals:
+            assert said(vol)
+    with opened(damaged, a, b) as vol:
+        wanted = {name: vol.read_bytes(f"/d/{name}") for name in vol.listdir("/d")}
+    a.rename(a.with_name("away"))
+    with opened(damaged, a, b) as vol:
+        assert not kept_out(vol.graph)
+        assert vol.read_bytes("/d/x") == b"old"
+    a.with_name("away").rename(a)
+    damaged.fsck()
+    if left == "nothing":
+        inode = (b / "d" / "bad").stat().st_ino
+        for path in [path for path in b.rglob("*") if path.lstat().st_ino == inode]:
+            path.unlink()
+    with opened(damaged, a, b) as vol:
+        vol.heal()
+        assert vol.heal(verify=True).clean
+        assert {name: vol.read_bytes(f"/d/{name}") for name in vol.listdir("/d")} == wanted
+    for copy in (a, b):
+        assert {path.name: path.read_bytes() for path in (copy / "d").iterdir()} == wanted
+
+
+def test_a_damaged_directory_keeps_only_itself_from_being_healed(disk: DamagedDisk, a: Path, b: Path) -> None:
+    with opened(disk, a, b) as vol:
+        vol.mkdir("/d")
+        vol.write_bytes("/x", b"old")
+    disk.damage(b / "d")
+    with opened(disk, a, b) as vol:
+        vol.write_bytes("/d/inside", b"new")
+        vol.mkdir("/d/sub")
+        vol.write_bytes("/x", b"new")
+        assert said(vol).keys() >= {"/d"}
+    a.rename(a.with_name("away"))
+    with opened(disk, a, b) as vol:
+        assert vol.read_bytes("/x") == b"new"
+    a.with_name("away").rename(a)
+    disk.fsck()
+    with opened(disk, a, b) as vol:
+        vol.heal()
+        assert vol.heal(verify=True).clean
+    assert (b / "d" / "inside").read_bytes() == b"new"
+
+
+def test_with_three_copies_the_third_is_healed_without_the_damaged_one(
+    disk: DamagedDisk, a: Path, b: Path, tmp_path: Path
+) -> None:
+    c = tmp_path / "c"
+    c.mkdir()
+    with opened(disk, a, b, c) as vol:
+        vol.write_bytes("/bad", b"old")
+    c.rename(tmp_path / "away")
+    with opened(disk, a, b, c) as vol:
+        vol.write_bytes("/bad", b"new")
+        vol.write_bytes("/other", b"new")
+    (tmp_path / "away").rename(c)
+    disk.damage(b / "bad")
+    with opened(disk, a, b, c) as vol:
+        assert said(vol) == {"/bad": "damaged on the disk of b"}
+    assert [(c / name).read_bytes() for name in ("bad", "other")] == [b"new", b"new"]
+    disk.fsck()
+    with opened(disk, a, b, c) as vol:
+        assert vol.heal().clean
+    assert (b / "bad").read_bytes() == b"new"
+
+
+@pytest.mark.parametrize("disk", [errno.EIO], ids=errno.errorcode.get, indirect=True)
+def test_a_file_of_which_bytes_cannot_be_read_is_written_anew(disk: DamagedDisk, a: Path, b: Path) -> None:
+    with opened(disk, a, b) as vol:
+        vol.write_bytes("/f", b"data")
+    disk.spoil_bytes(b / "f")
+    with opened(disk, a, b) as vol:
+        report = vol.heal(verify=True)
+        assert [(str(item.path), item.reason) for item in report.healed] == [
+            ("/f", "b could not read it: look at that disk")
+        ]
+        assert report.clean
+    assert (b / "f").read_bytes() == b"data"
+
+
+@pytest.mark.parametrize("disk", [errno.EIO], ids=errno.errorcode.get, indirect=True)
+def test_one_that_may_be_newer_is_left_to_a_person(disk: DamagedDisk, a: Path, b: Path) -> None:
+    with opened(disk, a, b) as vol:
+        vol.write_bytes("/f", b"data")
+    (b / "f").write_bytes(b"newer data")
+    disk.spoil_bytes(b / "f")
+    with opened(disk, a, b) as vol:
+        [item] = vol.heal(verify=True).failed
+        assert "not read on b" in item.reason
+    assert [(copy / "f").read_bytes() for copy in (a, b)] == [b"data", b"newer data"]
+
+
+@pytest.mark.parametrize("disk", [errno.EUCLEAN], ids=errno.errorcode.get, indirect=True)
+@pytest.mark.parametrize("heals", [False, True], ids=["no heal", "a heal meanwhile"])
+def test_no_older_copy_stands_in_for_a_damaged_newer_one(disk: DamagedDisk, a: Path, b: Path, heals: bool) -> None:
+    with opened(disk, a, b) as vol:
+        vol.write_bytes("/f", b"old")
+    away = a.rename(a.with_name("away"))
+    with opened(disk, a, b) as vol:
+        vol.write_bytes("/f", b"newest")
+    away.rename(a)
+    disk.damage(b / "f")
+    with opened(disk, a, b) as vol:
+        if heals:
+            vol.heal()
+        with pytest.raises(OSError, match="its newest version is damaged on b") as refusal:
+            vol.read_bytes("/f")
+        assert refusal.value.errno == errno.EUCLEAN
+    disk.fsck()
+    with opened(disk, a, b) as vol:
+        assert vol.heal().clean
+        assert vol.listdir("/") == ["f"]
+    assert [(copy / "f").read_bytes() for copy in (a, b)] == [b"newest"] * 2
+
+
+@pytest.mark.parametrize("disk", [errno.EUCLEAN], ids=errno.errorcode.get, indirect=True)
+def test_an_edit_on_the_disk_outlasts_the_damage(disk: DamagedDisk, a: Path, b: Path) -> None:
+    with opened(disk, a, b) as vol:
+        vol.write_bytes("/f", b"old")
+    (b / "f").write_bytes(b"a person's work")
+    os.utime(b / "f", (2e9, 2e9))
+    disk.damage(b / "f")
+    with opened(disk, a, b) as vol:
+        vol.heal(verify=True)
+    disk.fsck()
+    with opened(disk, a, b) as vol:
+        vol.heal(verify=True)
+        assert {vol.read_bytes(f"/{name}") for name in vol.listdir("/")} == {b"old", b"a person's work"}
+
+
+class BadSector(DamagedDisk):
+    """As Linux does: a read that reaches the sector ends before it, and only the next one fails."""
+
+    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+        if name == "pread" and os.fstat(args[0]).st_ino == self._with_bad_sector and not args[2]:
+            return call(args[0], 2, 0)
+        return super().called(name, call, args, more)
+
+
+def test_a_read_that_ends_before_a_bad_sector_is_no_other_version(a: Path, b: Path) -> None:
+    with opened(disk := BadSector(), a, b) as vol:
+        vol.write_bytes("/f", b"data")
+    disk.spoil_bytes(b / "f")
+    with opened(disk, a, b) as vol:
+        assert [item.reason for item in vol.heal(verify=True).healed] == ["b could not read it: look at that disk"]
+
+
+def test_a_source_that_cannot_be_read_is_named(a: Path, b: Path) -> None:
+    with opened(disk := DamagedDisk(), a, b) as vol:
+        vol.write_bytes("/f", b"old")
+    with away(b), opened(disk, a, b) as vol:
+        vol.write_bytes("/f", bytes(range(256)) * 1000)
+    disk.spoil_bytes(a / "f")
+    with opened(disk, a, b) as vol:
+        (advice,) = _what_helps(vol.heal(), [], SpecWords("v.vol"))
+    assert advice.startswith("the disk of a is failing")

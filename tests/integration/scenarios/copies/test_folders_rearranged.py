@@ -1,0 +1,130 @@
+"""A person moves a folder or its files on one disk, and the old path is used again. No call at that path, and no heal
+of it, reaches what was moved."""
+
+import errno
+import subprocess
+from contextlib import ExitStack, nullcontext, suppress
+from itertools import product
+from pathlib import Path
+
+import pytest
+
+from tests.support.scenarios.histories import away, common, conflicts, files
+from tests.support.scenarios.moved_directories import AFTER, BEFORE, change, in_use, opened
+from tests.support.storage.bricks import MODES
+from tests.turns import by_turns
+from volgraph.graph.disk import Disk
+from volgraph.graph.errors import CopiesDiffer
+
+
+def by_hand(disk, command):
+    subprocess.run(["sh", "-ec", command], cwd=disk, check=True)
+
+
+SUCCESSORS = ["mkdir up/p; echo card >up/p/n", "echo card >up/p", "ln -s nowhere up/p", "mv other up/p"]
+USES = {
+    "removed": lambda vol: vol.rmtree("/up/p"),
+    "written": lambda vol: vol.write_bytes("/up/p/f", b"another"),
+    "written below": lambda vol: vol.write_bytes("/up/p/s/g", b"another"),
+    "renamed": lambda vol: vol.rename("/up/p", "/renamed"),
+}
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(
+    ("case", "how"), by_turns(product(SUCCESSORS, USES, ["up/q", "q", "new/q"]), [*product("ab", [True, False])])
+)
+def test_something_else_has_the_name_of_a_moved_folder(a, b, mode, case, how):
+    (successor, use, place), (name, is_running) = case, how
+    with opened((a, b), mode) as vol:
+        vol.mkdir("/other")
+    command = f"mkdir new; mv up/p {place}; {successor}"
+    with ExitStack() as stack:
+        vol = in_use(stack, (a, b), mode, is_running, lambda: by_hand(a.with_name(name), command))
+        with suppress(OSError):  # the path leads elsewhere now, or is in conflict
+            USES[use](vol)
+        assert files(a.with_name(name) / place) == BEFORE
+        report = vol.heal(verify=True)
+        assert report.clean or (mode == "sidecar" and report.split_brain)  # a sidecar knows of no move
+    assert common(a / place, b / place) == BEFORE
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_the_new_folder_is_the_one_that_is_used(a, b, mode):
+    with ExitStack() as stack:
+        vol = in_use(stack, (a, b), mode, False, lambda: by_hand(a, f"mv up/p q; {SUCCESSORS[0]}"))
+        assert sorted(vol.listdir("/up/p")) == (["n"] if mode == "xattr" else ["f", "n", "s"])
+
+
+MOVES = {
+    "mv up/p ../out": "../out",
+    "mv up ../out": "../out/p",
+    "mv up/p ../out; cp -a ../out up/p": "../out",
+    "mv up ../out; cp -a ../out up": "../out/p",
+    "mv up/p ../out; mkdir up/p": "../out",
+    "mkdir -p kept/s; mv up/p/f kept; mv up/p/s/* kept/s; rm -r up": "kept",
+}
+"""With the place of the old files afterwards."""
+
+
+@pytest.mark.parametrize("first", ["heal", "verify", "read"])
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(("command", "name"), by_turns(MOVES, "ab"))
+def test_a_heal_writes_at_the_path_and_not_into_what_was_moved(a, b, command, name, mode, first):
+    disk = a.with_name(name)
+    with ExitStack() as stack:
+        in_use(stack, (a, b), mode, True, list)
+    with away(disk), opened((a, b), mode) as vol:
+        change(vol)
+    by_hand(disk, command)
+    with opened((a, b), mode) as vol:
+        is_copied = "cp" in command  # the copy is a person's work, and differs from the volume's
+        with pytest.raises(CopiesDiffer) if is_copied and first == "read" else nullcontext():
+            assert first != "read" or vol.read_bytes("/up/p/f") == AFTER["f"]
+        report = vol.heal(verify=first == "verify")
+        if is_copied:
+            assert conflicts(report) == ["/up/p/f", "/up/p/s/g"]
+            report = vol.heal(resolve=f"source={'ab'.replace(name, '')}")
+        assert report.clean
+    assert files(disk / MOVES[command]) == BEFORE
+    assert AFTER.items() <= common(a / "up/p", b / "up/p").items()
+
+
+def with_a_part_on_b(a, b, mode, monkeypatch):
+    """Its disk ran full in the second write."""
+    write = Disk.pwrite
+
+    def pwrite(fd, data, offset):
+        if offset and Path(f"/proc/self/fd/{fd}").readlink().is_relative_to(b):
+            raise OSError(errno.ENOSPC, "full")
+        return write(fd, data, offset)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Disk, "pwrite", staticmethod(pwrite))
+        with opened((a, b), mode) as vol:
+            vol.mkdir("/p")
+            for name in "fg":
+                with vol.open(f"/p/{name}", "wb") as file:
+                    file.pwrite(b"first", 0)
+                    file.pwrite(b"second", 5)
+    assert files(b / "p") == dict.fromkeys("fg", b"first")
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_the_copy_of_a_part_is_healed(a, b, mode, monkeypatch):
+    with_a_part_on_b(a, b, mode, monkeypatch)
+    by_hand(b, "mv p ../out; cp -a ../out p")
+    with opened((a, b), mode) as vol:
+        assert vol.heal().clean
+    with away(a), opened((a, b), mode) as vol:
+        assert [vol.read_bytes(f"/p/{name}") for name in "fg"] == [b"firstsecond"] * 2
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_the_empty_file_that_a_heal_has_made_is_not_the_newest_version(a, b, mode, monkeypatch):
+    with_a_part_on_b(a, b, mode, monkeypatch)
+    by_hand(a, "rm -r p")
+    with opened((a, b), mode) as vol:
+        assert conflicts(vol.heal(verify=True)) == ["/p/f", "/p/g"]
+        assert vol.heal(resolve="newest").clean
+    assert common(a / "p", b / "p") == dict.fromkeys("fg", b"first")

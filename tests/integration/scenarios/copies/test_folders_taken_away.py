@@ -1,0 +1,190 @@
+"""A person moves a folder away on a disk, and perhaps puts a copy in its place. What was moved away stays as it is,
+and the volume goes on at the old path, whether or not a program has had it open."""
+
+import subprocess
+from contextlib import ExitStack, suppress
+from functools import partial
+from itertools import product
+
+import attrs
+import pytest
+
+from tests.support.scenarios.histories import away, common, conflicts, files
+from tests.support.scenarios.moved_directories import AFTER, BEFORE, change, in_use, opened
+from tests.support.storage.bricks import MODES
+from tests.turns import by_turns
+from volgraph.graph import Call, Loc
+from volgraph.graph.errors import CopiesDiffer
+from volgraph.translators.cluster.afr.healing.healing import Run
+from volgraph.translators.cluster.afr.healing.left_files import forget_left_files
+from volgraph.translators.cluster.afr.healing.whereabouts import Walk
+from volgraph.translators.storage.posix import handles
+
+
+def take_away(disks, to, leaves_a_copy):
+    for disk in disks:
+        (disk / "up/p").rename(to(disk))
+        if leaves_a_copy:
+            subprocess.run(["cp", "-a", to(disk), disk / "up/p"], check=True)
+
+
+def outside(disk):
+    return disk.with_suffix(".archive")
+
+
+def inside(disk):
+    return disk / "old"
+
+
+WAYS = [
+    *product(["a", "b", "ab"], [outside, inside], [True]),
+    *product("ab", [outside], [False]),
+]
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+@pytest.mark.parametrize("heals_first", [False, True])
+@pytest.mark.parametrize(("way", "mode"), by_turns(WAYS, MODES))
+def test_what_was_taken_away_is_not_written(a, b, way, mode, heals_first, is_running, caplog):
+    names, to, leaves_a_copy = way
+    changed = [disk for disk in (a, b) if disk.name in names]
+    with ExitStack() as stack:
+        vol = in_use(stack, (a, b), mode, is_running, partial(take_away, changed, to, leaves_a_copy))
+        assert not heals_first or vol.heal(verify=True).clean
+        change(vol)
+        assert vol.heal(verify=True).clean
+    assert all(files(to(disk)) == BEFORE for disk in changed)
+    assert common(a / "up/p", b / "up/p") == AFTER
+    assert len(common(a, b)) == len(AFTER) + len(BEFORE) * (to is inside)
+    assert "before all copies had them" not in caplog.text
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("name", "ab")
+def test_a_folder_is_copied_with_the_mark_of_a_change(a, b, name, mode):
+    """The mark makes the outcome unknown, so the heal keeps both files, though they are equal."""
+    disk = a.with_name(name)
+    with opened((a, b), mode, post_op_delay=60) as vol:
+        vol.makedirs("/up/p")
+        vol.write_bytes("/up/p/f", b"old")
+        take_away([disk], outside, True)
+        assert vol.heal(verify=True).clean
+        vol.write_bytes("/up/p/f", b"new")
+    assert files(outside(disk)) == {"f": b"old"}
+    assert common(a, b)["up/p/f"] == b"new"
+
+
+@pytest.mark.parametrize("looks", ["at once", "after a write", "by a heal", "never"])
+@pytest.mark.parametrize(("way", "mode"), by_turns([way for way in WAYS if way[0] != "ab"], MODES))
+def test_each_write_to_an_open_file_is_found_at_its_name_or_refused(a, b, way, mode, looks):
+    name, to, leaves_a_copy = way
+    written = b""
+    with ExitStack() as stack:
+        vol = in_use(stack, (a, b), mode, True, list)
+        writer, reader = (stack.enter_context(vol.open("/up/p/f", how)) for how in ("ab", "rb"))
+        take_away([a.with_name(name)], to, leaves_a_copy)
+        for row in (b"1", b"2", b"3"):
+            if (row, looks) in ((b"1", "at once"), (b"2", "after a write")):
+                assert vol.read_bytes("/up/p/f") == BEFORE["f"] + written
+            elif (row, looks) == (b"2", "by a heal"):
+                assert vol.heal(verify=True).clean
+            with suppress(CopiesDiffer):
+                writer.write(row)
+                written += row
+        assert reader.pread(5, 0) == BEFORE["f"]
+        assert vol.heal(verify=True).clean
+    assert common(a, b)["up/p/f"] == BEFORE["f"] + written
+    assert written == b"123" or looks != "never"
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_one_brick_gives_up_more_folders_than_it_keeps_open(a, mode):
+    names = [f"p/{number}" for number in range(handles.GIVEN_UP_MAX + 3)]
+    with opened([a], mode) as vol:
+        for name in names:
+            vol.makedirs(f"/up/{name}")
+            vol.write_bytes(f"/up/{name}/f", b"old")
+        take_away([a], outside, True)
+        for name in names:
+            vol.write_bytes(f"/up/{name}/f", b"new")
+    assert set(files(outside(a)).values()) == {b"old"}
+    assert files(a) == {f"up/{name}/f": b"new" for name in names}
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+@pytest.mark.parametrize("name", "ab")
+def test_a_folder_that_is_renamed_on_a_disk_with_a_sidecar_is_another_one(a, b, name, is_running):
+    with ExitStack() as stack:
+        vol = in_use(stack, (a, b), "sidecar", is_running, partial(take_away, [a.with_name(name)], inside, False))
+        change(vol)
+        assert vol.heal(verify=True).clean
+    assert common(a / "old", b / "old") == BEFORE
+    assert common(a / "up/p", b / "up/p") == AFTER
+
+
+@pytest.mark.parametrize("discard", [False, True])
+@pytest.mark.parametrize(("name", "mode"), by_turns("ab", MODES))
+def test_an_edit_of_the_copy_is_a_conflict_that_can_be_decided(a, b, name, mode, discard):
+    disk = a.with_name(name)
+    with ExitStack() as stack:
+        vol = in_use(stack, (a, b), mode, False, partial(take_away, [disk], outside, True))
+        (disk / "up/p/f").write_bytes(b"by hand")
+        assert conflicts(vol.heal(verify=True)) == ["/up/p/f"]
+        vol.heal(resolve=f"source={name}", discard=discard)
+        assert vol.heal(verify=True).clean
+    found = common(a / "up/p", b / "up/p")
+    assert (BEFORE | {"f": b"by hand"}).items() <= found.items()
+    assert not any(name.startswith(".volgraph") for name in found)
+    assert discard or BEFORE["f"] in found.values()
+    assert files(outside(disk)) == BEFORE
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(("to", "leaves_a_copy"), [(outside, False), (outside, True), (inside, True)])
+def test_a_caller_that_stands_in_the_folder_goes_on_at_its_path(a, b, mode, to, leaves_a_copy):
+    """As a shell in a mount does: it looks names up in the folder, and never the folder itself."""
+    with ExitStack() as stack:
+        vol = in_use(stack, (a, b), mode, True, list)
+        top, call = vol.graph.top, vol._wrapped._caller.making()
+        at = Loc(parent=vol._wait(vol._wrapped._find, "/up/p", True).gfid, name=b"f")
+        take_away([a], to, leaves_a_copy)
+        vol._wait(top.unlink, Call(), attrs.evolve(at, gfid=vol._wait(top.lookup, call, at).iatt.gfid))
+        assert vol.heal(verify=True).clean
+    assert files(to(a)) == BEFORE
+    assert "up/p/f" not in common(a, b)
+
+
+@pytest.mark.parametrize("first", ["read", "heal", "verify"])
+@pytest.mark.parametrize("mode", MODES)
+def test_a_folder_leaves_the_only_disk_with_its_latest_files(a, b, mode, first, caplog):
+    """What the other disk has a name for gets its latest bytes. A new file has left the volume."""
+    with ExitStack() as stack:
+        in_use(stack, (a, b), mode, True, list)
+    with away(b), opened((a, b), mode) as vol:
+        change(vol)
+    take_away([a], outside, False)
+    with opened((a, b), mode) as vol:
+        assert first == "read" or vol.heal(verify=first == "verify").clean
+        assert vol.read_bytes("/up/p/f") == AFTER["f"]
+        assert vol.heal(verify=True).clean
+        assert vol.health().verdict == "healthy"
+        assert common(a / "up/p", b / "up/p") == {name: AFTER[name] for name in BEFORE}
+        vol.write_bytes("/up/p/f", b"later")
+    assert "moved out of a before all copies had them: 1." in caplog.text
+    assert files(outside(a)) == AFTER
+
+
+def test_a_walk_that_misses_a_file_takes_no_blame_off_an_old_copy(a, b, c, monkeypatch):
+    async def nowhere(*args):
+        return None
+
+    with opened((a, b, c), MODES[0]):
+        pass
+    with away(c), opened((a, b, c), MODES[0]) as vol:
+        vol.write_bytes("/f", b"old")
+    with away(b), away(c), opened((a, b, c), MODES[0], quorum_type="none") as vol:
+        vol.write_bytes("/f", b"new")
+        gfid = vol._wait(vol._wrapped._find, "/f", True).gfid
+    with opened((a, b, c), MODES[0]) as vol:
+        monkeypatch.setattr(Walk, "to", nowhere)
+        assert vol._wait(forget_left_files, vol.graph.top, Run(), [gfid]) == []

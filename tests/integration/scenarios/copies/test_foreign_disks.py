@@ -1,0 +1,128 @@
+"""The disk of another mirror is in the place of a copy."""
+
+import errno
+from pathlib import Path
+
+import anyio
+import pytest
+
+import volgraph
+from tests.support.scenarios.histories import common, files, healed, mirror, synced
+from volgraph.graph import Graph
+from volgraph.healing import accept
+from volgraph.translators import Afr, Posix, Unify
+
+
+def filled_as(name: str, copies: dict[str, Path], **contents: bytes) -> None:
+    """Files of a mirror with this name."""
+    bricks = [Posix(copy, directory=str(folder)) for copy, folder in copies.items()]
+    with volgraph.open_sync(Afr(name, bricks, self_heal_daemon=False)) as vol:
+        for path, data in contents.items():
+            vol.write_bytes(f"/{path}", data)
+
+
+@pytest.fixture(params=["mirror", "music.old"])
+def taken(request: pytest.FixtureRequest, tmp_path: Path, a: Path, b: Path) -> str:
+    """The disk b of a mirror was replaced by a copy of another one, which may have the same name."""
+    synced(a, b, x=b"ours", y=b"ours alone")
+    b.rename(tmp_path / "right")
+    b.mkdir()
+    (tmp_path / "left").mkdir()
+    filled_as(request.param, {"left": tmp_path / "left", "b": b}, x=b"theirs", song=b"theirs alone")
+    return request.param
+
+
+def accepted(a: Path, b: Path, join: bool = False) -> None:
+    """As the command does it: the mirror may be down until then."""
+
+    async def accepting() -> None:
+        copies = [Posix(disk.name, directory=str(disk)) for disk in (a, b)]
+        async with Graph(Afr("mirror", copies, self_heal_daemon=False)) as graph:
+            await graph.heard_from_all(10)
+            await accept(graph, "b", join)
+
+    anyio.run(accepting)
+
+
+def test_it_is_refused_with_whose_it_is_and_what_to_do(taken: str, a: Path, b: Path) -> None:
+    before = files(a), files(b)
+    with pytest.raises(OSError) as refusal:
+        accepted(a, b)
+    assert (files(a), files(b)) == before
+    assert refusal.value.errno == errno.ENOTEMPTY
+    assert refusal.value.strerror.startswith(
+        f"b is not accepted: the disk belongs to another mirror, {taken} (copies left, b), and has 2 files. "
+    )
+    assert refusal.value.strerror.endswith("give b a new directory: they may be the only copies")
+    b.rename(b.with_name("theirs"))
+    b.mkdir()
+    accepted(a, b)
+    assert healed(a, b) == {"x": b"ours", "y": b"ours alone"}
+
+
+@pytest.mark.usefixtures("taken")
+def test_its_files_are_joined_on_purpose(a: Path, b: Path) -> None:
+    accepted(a, b, join=True)
+    assert healed(a, b, full=True) == {
+        "x": b"ours",
+        "x.conflict-b": b"theirs",
+        "y": b"ours alone",
+        "song": b"theirs alone",
+    }
+
+
+def test_the_disk_of_a_copy_that_was_replaced_long_ago_belongs_here(tmp_path: Path, a: Path, b: Path) -> None:
+    synced(a, b, x=b"old")
+    b.rename(tmp_path / "old")
+    b.mkdir()
+    with mirror(a, b) as vol:
+        assert vol.heal(accept="b").clean
+    b.rename(tmp_path / "new")
+    (tmp_path / "old").rename(b)
+    with mirror(a, b) as vol:
+        assert vol.heal(accept="b").clean
+    assert common(a, b) == {"x": b"old"}
+
+
+def test_files_that_were_never_in_a_mirror_are_joined(a: Path, b: Path) -> None:
+    """A backup without extended attributes is such a disk."""
+    synced(a, b, x=b"old")
+    b.rename(b.with_suffix(".lost"))
+    b.mkdir()
+    (b / "x").write_bytes(b"old")
+    (b / "y").write_bytes(b"alone")
+    with mirror(a, b) as vol:
+        assert vol.heal(accept="b").clean
+    assert common(a, b) == {"x": b"old", "y": b"alone"}
+
+
+def test_the_disk_of_another_place_in_a_pool_is_refused(tmp_path: Path) -> None:
+    """Old disks come up at each other's place. To fill one from the mirror would mix the files of both."""
+    red, blue, black, names = (tmp_path / name for name in ("red", "blue", "black", "names"))
+    for folder in (red, blue, black, names):
+        folder.mkdir()
+
+    def pool() -> Unify:
+        bricks = {each.name: Posix(each.name, directory=str(each)) for each in (red, blue, black, names)}
+        mirror = Afr("twice", [bricks["red"], bricks["blue"]], self_heal_daemon=False)
+        cases = "*.jpg:twice;*.mp3:black"
+        return Unify("all", [mirror, bricks["black"]], namespace=bricks["names"], scheduler="switch", cases=cases)
+
+    def swap() -> None:
+        red.rename(tmp_path / "aside")
+        black.rename(red)
+        (tmp_path / "aside").rename(black)
+
+    with volgraph.open_sync(pool()) as vol:
+        vol.write_bytes("/p.jpg", b"picture")
+        vol.write_bytes("/s.mp3", b"song")
+    swap()
+    with volgraph.open_sync(pool()) as vol, pytest.raises(OSError) as refusal:
+        vol.heal(accept="red")
+    assert refusal.value.errno == errno.ENOTEMPTY
+    assert "It is the disk of black: put each disk back in its place" in refusal.value.strerror
+    assert files(red) == {"s.mp3": b"song"}
+    swap()
+    with volgraph.open_sync(pool()) as vol:
+        assert vol.heal().clean
+        assert (vol.read_bytes("/p.jpg"), vol.read_bytes("/s.mp3")) == (b"picture", b"song")

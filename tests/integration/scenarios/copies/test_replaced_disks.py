@@ -1,0 +1,238 @@
+"""A disk is back whose place another one has taken: its predecessor from a drawer, or the right one, of which only the
+mount point was here."""
+
+import os
+import shutil
+from pathlib import Path
+
+import anyio
+import pytest
+
+from tests.support.commands import Run
+from tests.support.scenarios.histories import SAVING, Save, away, common, files, healed, mirror, synced
+from tests.support.scenarios.serving import Served, mirror_of
+from volgraph import VolumeSync
+from volgraph.graph import Graph
+from volgraph.healing import accept
+from volgraph.health import Health, health_of
+from volgraph.opening import missing_copies
+from volgraph.translators import Afr, Posix
+from volgraph.translators.cluster.afr.children import predecessors
+from volgraph.translators.cluster.afr.children.identities import ID_BYTES, Identity
+from volgraph.translators.cluster.afr.children.predecessors import replaced_before
+
+REPLACED = "trusted.afr.mirror.replaced.volgraph-id"
+
+
+def replace(vol_disks: tuple[Path, Path], disk: Path) -> Path:
+    """Put an empty disk in, and fill it. Returns the old one."""
+    old = disk.rename(disk.with_suffix(".drawer"))
+    disk.mkdir()
+    with mirror(*vol_disks) as vol:
+        assert vol.heal(accept=disk.name).clean
+    return old
+
+
+@pytest.fixture
+def first_b(a: Path, b: Path) -> Path:
+    """The first disk of `b`. Since then a photo was changed, and others were removed, so it has more files."""
+    with mirror(a, b) as vol:
+        vol.mkdir("/trip")
+    synced(a, b, photo=b"old", gone=b"gone", gone_too=b"gone")
+    drawer = replace((a, b), b)
+    replace((a, b), a)
+    with mirror(a, b) as vol:
+        vol.write_bytes("/photo", b"NEW")
+        vol.unlink("/gone")
+        vol.unlink("/gone_too")
+        assert vol.heal(verify=True).clean
+    return drawer
+
+
+def put_back(old: Path, disk: Path) -> None:
+    shutil.rmtree(disk)
+    old.rename(disk)
+
+
+def test_it_is_kept_out_and_the_volume_goes_on_with_the_disk_of_today(a: Path, b: Path, first_b: Path) -> None:
+    put_back(first_b, b)
+    with mirror(a, b) as vol:
+        assert vol.read_bytes("/photo") == b"NEW"
+        assert "another disk has taken its place since" in vol.status().health[0]
+        assert vol.heal(accept="b").clean
+    assert common(a, b)["photo"] == b"NEW"
+    assert not [name for name in files(a) if "conflict" in name]
+
+
+def test_it_is_kept_out_at_the_place_of_another_copy_too(a: Path, b: Path, first_b: Path) -> None:
+    put_back(first_b, a)
+    with mirror(a, b) as vol:
+        assert vol.read_bytes("/photo") == b"NEW"
+        assert vol.heal(accept="a").clean
+    assert common(a, b)["photo"] == b"NEW"
+
+
+def command(run: str, a: Path, b: Path) -> Health | None:
+    """`status`, or `heal --accept COPY --join`, as the commands do it: the mirror may be down."""
+
+    async def running() -> Health | None:
+        copies = [Posix(disk.name, directory=str(disk)) for disk in (a, b)]
+        async with Graph(Afr("mirror", copies, self_heal_daemon=False)) as graph:
+            await graph.heard_from_all(10)
+            if run == "status":
+                return await health_of(graph)
+            await accept(graph, run, join=True)
+            return None
+
+    return anyio.run(running)
+
+
+def no_id_of_the_past(disk: Path) -> None:
+    """As an older version leaves it."""
+    for key in (REPLACED, REPLACED.replace("replaced", "farewells")):
+        os.removexattr(disk, key)
+
+
+@pytest.mark.parametrize("has_the_file", [True, False])
+def test_status_takes_the_disk_of_today_for_the_right_one_though_it_has_fewer_files(
+    a: Path, b: Path, first_b: Path, has_the_file: bool
+) -> None:
+    """Most programs save a file anew: then the disks have only directories in common."""
+    if not has_the_file:
+        with mirror(a, b) as vol:
+            save_anew(vol, b"NEWEST")
+    put_back(first_b, b)
+    no_id_of_the_past(a)
+    health = command("status", a, b)
+    assert health is not None
+    assert "a has 1 file and b has 3 files; a has the later state: " in health.sentence
+    assert [each.line for each in health.commands] == ["volgraph heal --accept b --join SPEC"]
+
+
+@pytest.mark.parametrize("accepted", ["a", "b"])
+@pytest.mark.parametrize("save", [None, *SAVING])
+def test_no_version_is_lost_whichever_disk_is_accepted(
+    a: Path, b: Path, first_b: Path, accepted: str, save: Save | None
+) -> None:
+    """`save`: a person has edited the photo on the disk of today itself."""
+    if save is not None:
+        save(a / "photo", b"NEWEST")
+    newest = files(a)["photo"]
+    put_back(first_b, b)
+    no_id_of_the_past(a)
+    command(accepted, a, b)
+    found = healed(a, b)
+    assert {found["photo"], found[f"photo.conflict-{accepted}"]} == {b"old", newest}
+
+
+def test_two_disks_that_each_remember_the_other_as_replaced_are_left_to_a_person() -> None:
+    """The mirror went on with each of them alone. Neither is an old one."""
+    one, other, new, newer = (bytes((number,)) * ID_BYTES for number in range(1, 5))
+    here = {0: Identity(one, (one, new)), 1: Identity(other, (newer, other))}
+    assert replaced_before(here, {0: (other,), 1: ()}) == {1: predecessors.REPLACED}
+    assert replaced_before(here, {0: (other,), 1: (one,)}) == {}
+
+
+# --- a person has accepted a mount point, as if the disk had been replaced -------------------------------------------
+
+
+def save_anew(vol: VolumeSync, data: bytes) -> None:
+    """As most programs do."""
+    vol.write_bytes("/saving", data)
+    vol.rename("/saving", "/photo")
+
+
+@pytest.fixture(params=[lambda vol, data: vol.write_bytes("/photo", data), save_anew], ids=["in place", "anew"])
+def only_the_old_disk(request: pytest.FixtureRequest, a: Path, b: Path) -> Path:
+    """`a` alone has the new photo. Then `b` alone is mounted, with an empty directory at the place of `a`. Returns the
+    disk of `a`."""
+    synced(a, b, photo=b"old", gone=b"gone")
+    with away(b), mirror(a, b) as vol:
+        request.param(vol, b"NEW")
+        vol.unlink("/gone")
+    disk = a.rename(a.with_suffix(".disk"))
+    a.mkdir()
+    return disk
+
+
+def test_status_says_first_that_the_disk_may_not_be_mounted(a: Path, b: Path, only_the_old_disk: Path) -> None:
+    with mirror(a, b) as vol:
+        health = vol.health("m.vol")
+        (warning,) = vol._portal.call(missing_copies, vol.graph)
+    for told in (health.sentence, warning):
+        assert "(mount its disk; only if it was replaced: heal --accept a)" in told
+        assert "if a was used without b since" in told
+    assert [each.line for each in health.commands] == ["volgraph heal m.vol", "volgraph heal --accept a m.vol"]
+    put_back(only_the_old_disk, a)
+    assert healed(a, b) == {"photo": b"NEW"}
+
+
+def test_the_newer_file_wins_though_the_mount_point_was_accepted(a: Path, b: Path, only_the_old_disk: Path) -> None:
+    with mirror(a, b) as vol:
+        assert vol.heal(accept="a").clean
+        vol.write_bytes("/later", b"made meanwhile")
+    put_back(only_the_old_disk, a)
+    with mirror(a, b) as vol:
+        assert vol.heal(accept="a").clean
+    assert common(a, b) == {"photo": b"NEW", "gone": b"gone", "later": b"made meanwhile"}
+
+
+def test_both_versions_are_kept_if_each_disk_has_changed_the_file(a: Path, b: Path, only_the_old_disk: Path) -> None:
+    with mirror(a, b) as vol:
+        assert vol.heal(accept="a").clean
+        vol.write_bytes("/photo", b"today's")
+    put_back(only_the_old_disk, a)
+    with mirror(a, b) as vol:
+        assert vol.heal(accept="a").clean
+    assert common(a, b) == {"photo": b"today's", "photo.conflict-a": b"NEW", "gone": b"gone"}
+
+
+@pytest.mark.parametrize("changed", [False, True], ids=["removed", "changed and removed"])
+@pytest.mark.parametrize("as_whole", [False, True], ids=["by name", "renamed before"])
+def test_what_was_removed_before_the_replacement_comes_back_alike(
+    a: Path, b: Path, changed: bool, as_whole: bool
+) -> None:
+    """An album is no husk: a photo in it is back as one beside it is."""
+    with mirror(a, b) as vol:
+        vol.makedirs("/album/inner")
+    photos = ("single", "album/one", "album/two", "album/inner/three")
+    synced(a, b, kept=b"kept", **dict.fromkeys(photos, b"old"))
+    old = b.rename(b.with_suffix(".drawer"))
+    with mirror(a, b) as vol:
+        for photo in photos if changed else ():
+            vol.write_bytes(f"/{photo}", b"newer")
+        if as_whole:
+            vol.rename("/album", "/trash")
+        vol.unlink("/single")
+        vol.rmtree("/trash" if as_whole else "/album")
+    b.mkdir()
+    with mirror(a, b) as vol:
+        assert vol.heal(accept="b").clean
+    assert common(a, b) == {"kept": b"kept"}
+
+    put_back(old, b)
+    with mirror(a, b) as vol:
+        assert vol.heal(accept="b").clean
+    assert common(a, b) == {"kept": b"kept", **dict.fromkeys(photos, b"old")}
+
+
+@pytest.mark.parametrize("other", ["server", "disk"])
+def test_a_second_machine_does_not_throw_the_first_one_out(tmp_path: Path, run: Run, other: str) -> None:
+    """Beside another disk of this machine, a new name is only a new name."""
+    brick = "volume {0}\n  type storage/posix\n  option directory {0}\nend-volume\n"
+    for name in ("laptop", "desk", "a", "served"):
+        (tmp_path / name).mkdir()
+    laptop, desk = (str(tmp_path / name) for name in ("laptop.vol", "desk.vol"))
+    with Served.brick(tmp_path / "served") as server:
+        a = mirror_of(server, server).partition("volume b\n")[0] if other == "server" else brick.format("a")
+        for name in ("laptop", "desk"):
+            top = f"volume mirror\n  type cluster/afr\n  subvolumes {name} a\nend-volume\n"
+            (tmp_path / f"{name}.vol").write_text(brick.format(name) + a + top)
+        assert run("mkdir", f"{laptop}:/d")[0] == 0
+        status, told = run("heal", "--accept", "desk", desk)
+        assert status == (other == "server")
+        if status:
+            assert "would take the place of the copy that was called laptop" in told
+            assert run("status", "--check", laptop)[0] == 0
+            assert run("heal", "--accept", "desk", "--anyway", desk)[0] == 0
+    assert (tmp_path / "desk/d").is_dir()

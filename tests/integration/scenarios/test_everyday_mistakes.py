@@ -1,0 +1,106 @@
+"""What people type by mistake, or in another way than the manual, costs no photo and leads to no dead end."""
+
+import errno
+import os
+import re
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+import volgraph
+from tests.support.commands import Run
+from tests.support.gluster.volfiles import volume
+
+
+@pytest.fixture(autouse=True)
+def _photos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in "ab":
+        Path(name).mkdir()
+    bricks = "".join(volume(name, "storage/posix", {"directory": name}) for name in "ab")
+    Path("p.vol").write_text(bricks + volume("mirror", "cluster/afr", {"self-heal-daemon": "off"}, "a", "b"))
+    with volgraph.open_sync("p.vol") as vol:
+        for folder in ("/trip", "/2019"):
+            vol.mkdir(folder)
+            vol.write_bytes(f"{folder}/1.jpg", b"photo")
+
+
+@contextmanager
+def without(disk: str) -> Iterator[volgraph.VolumeSync]:
+    os.rename(disk, "away")
+    with volgraph.open_sync("p.vol") as vol:
+        yield vol
+    os.rename("away", disk)
+
+
+def test_a_symlink_is_neither_moved_onto_its_file_nor_emptied(run: Run) -> None:
+    with volgraph.open_sync("p.vol") as vol:
+        vol.symlink("trip/1.jpg", "/1.jpg")
+        vol.symlink("trip", "/latest")
+    status, told = run("mv", "p.vol:/1.jpg", "p.vol:/trip/")
+    assert (status, "Is a symlink to the file that it would replace" in told) == (1, True)
+    assert run("rm", "-r", "p.vol:/latest/")[0] == 1
+    assert Path("a/trip/1.jpg").read_bytes() == b"photo"
+
+
+def test_a_spec_may_be_spelled_in_several_ways(run: Run, tmp_path: Path) -> None:
+    assert run("cp", "./p.vol:/trip/1.jpg", f"{tmp_path}/p.vol:/2.jpg") == (0, "")
+    assert run("mv", "p.vol:/2.jpg", "./p.vol:/3.jpg") == (0, "")
+    Path("p.vol:").mkdir()
+    assert run("cp", "p.vol:/3.jpg", "./p.vol:/here.jpg") == (0, "")
+    assert Path("p.vol:/here.jpg").read_bytes() == b"photo"
+
+
+def test_the_version_of_a_file_with_a_long_name_takes_its_place(run: Run) -> None:
+    name = "x" * 240 + "END.jpg"
+    for disk, data, time in (("b", b"older", 1_000), ("a", b"newer", 2_000)):
+        with without(disk) as vol:
+            vol.write_bytes(f"/{name}", data)
+            vol.utime(f"/{name}", (time, time))
+    assert run("heal", "--resolve", "newest", "p.vol")[0] == 0
+
+    told = run("heal", "--versions", "p.vol")[1]
+    assert "newer than" not in told
+    assert run(*shlex.split(re.findall(r"in place of its file: volgraph (.*)", told)[0]))[0] == 0
+    assert Path("a", name).read_bytes() == b"older"
+
+
+def test_a_listing_warns_of_folders_that_were_moved_into_each_other(caplog: pytest.LogCaptureFixture) -> None:
+    with without("a") as vol:
+        vol.rename("/trip", "/2019/trip")
+    with without("b") as vol:
+        vol.rename("/2019", "/trip/2019")
+    with volgraph.open_sync("p.vol") as vol:
+        vol.listdir("/")
+        assert "until `volgraph heal`, directories may be missing" in caplog.text
+        assert vol.heal().clean
+        assert len(vol.listdir("/")) == 1
+
+
+def test_an_edit_that_keeps_size_and_time_is_not_taken_for_the_file_that_the_other_disk_has_removed() -> None:
+    """`--resolve` finds conflicts by lookups. So a lookup must see the same conflict as the heal."""
+    with volgraph.open_sync("p.vol") as vol:
+        vol.write_bytes("/trip/2.jpg", b"photo")
+    with without("b") as vol:
+        vol.rename("/trip/2.jpg", "/best.jpg")
+        vol.rename("/2019/1.jpg", "/trip/1.jpg")
+        before = vol.stat("/best.jpg")
+        vol.write_bytes("/best.jpg", b"PHOTO")
+        vol.utime("/best.jpg", ns=(before.st_atime_ns, before.st_mtime_ns))
+    with without("a") as vol:
+        vol.rename("/2019", "/trip/old")
+        vol.link("/trip/2.jpg", "/trip/old/3.jpg")
+        vol.mkdir("/2019")
+        vol.rmtree("/trip/old")
+        vol.rename("/trip", "/2019/trip")
+        vol.unlink("/2019/trip/2.jpg")
+        vol.rename("/2019/trip/1.jpg", "/best.jpg")
+    with volgraph.open_sync("p.vol") as vol:
+        with pytest.raises(OSError, match="best") as caught:
+            vol.read_bytes("/best.jpg")
+        assert caught.value.errno == errno.EIO
+        assert vol.heal(resolve="source=a").clean
+        assert vol.read_bytes("/best.jpg") == b"PHOTO"

@@ -1,0 +1,181 @@
+"""The disks of a cluster/unify as they are in life: with a `lost+found`, repaired by fsck, without inodes, swapped."""
+
+import errno
+import os
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import volgraph
+from tests.proofs.power_loss.failing_disk import HangingDisk, SickDisk
+from tests.support.scenarios.damaged_disk import DamagedDisk
+from tests.support.storage.sick import seams_with
+from volgraph.command import main
+from volgraph.graph import Space
+from volgraph.healing import look_over
+
+NAMES = [f"/d/e/f{number}" for number in range(4)]
+POOL = """volume pool
+  type cluster/unify
+  option namespace n
+  option scheduler rr
+  subvolumes a b
+end-volume
+"""
+
+
+def bricks(*names: str) -> str:
+    return "".join(f"volume {name}\n  type storage/posix\n  option directory {name}\nend-volume\n" for name in names)
+
+
+@pytest.fixture(autouse=True)
+def pool(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in "abn":
+        os.makedirs(f"{name}/lost+found")
+    Path("p.vol").write_text(bricks(*"abn") + POOL)
+    with volgraph.open_sync("p.vol") as vol:
+        vol.makedirs("/d/e")
+        for name in NAMES:
+            vol.write_bytes(name, name.encode())
+
+
+def assert_whole(**how: Any) -> None:
+    with volgraph.open_sync("p.vol", **how) as vol:
+        assert [vol.read_bytes(name).decode() for name in NAMES] == NAMES
+
+
+def one_on(disk: str) -> Path:
+    return min(Path(disk, "d/e").iterdir())
+
+
+def test_the_lost_and_found_of_the_namespace_is_not_listed(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["ls", "p.vol:/"]) == 0
+    assert capsys.readouterr().out.split() == ["d"]
+    with volgraph.open_sync("p.vol") as vol:
+        assert vol.listdir("/") == ["d"]
+
+
+@pytest.mark.parametrize("found", ["directory", "file"])
+@pytest.mark.parametrize("command", [["heal", "p.vol"], ["drain", "p.vol", "a"]], ids=["heal", "drain"])
+def test_what_fsck_has_found_gets_its_name_back(found: str, command: list[str]) -> None:
+    (Path("a/d/e") if found == "directory" else one_on("a")).rename("a/lost+found/#12")
+    Path("a/lost+found/#13").write_text("not of the volume")
+    assert main(command) == 0
+    assert os.listdir("a/lost+found") == ["#13"]
+    assert len(os.listdir("b/d/e")) == (4 if "drain" in command else 2)
+    assert_whole()
+
+
+def test_a_file_that_has_lost_only_its_name_on_its_disk_comes_back(capsys: pytest.CaptureFixture[str]) -> None:
+    one_on("a").unlink()
+    assert main(["heal", "p.vol"]) == 1
+    assert "At once: volgraph heal --adopt p.vol" in capsys.readouterr().out
+    assert main(["heal", "--adopt", "p.vol"]) == 0
+    assert_whole()
+
+
+def test_a_damaged_file_is_no_stray() -> None:
+    (disk := DamagedDisk()).damage(one_on("a"))
+    with volgraph.open_sync("p.vol", seams=seams_with(disk)) as vol:
+        (found,) = vol._portal.call(look_over, vol.graph)
+        with pytest.raises(OSError, match="repair it with fsck"):
+            vol.read_bytes(found.path)
+    assert (found.kind, found.children) == ("failed", ("a",))
+    assert "fsck" in found.note
+    assert main(["status", "--check", "p.vol"]) != 0
+    assert main(["heal", "p.vol"]) == 0  # the disk is repaired
+    assert main(["status", "--check", "p.vol"]) == 0
+
+
+def test_disks_of_two_mirrored_pools_that_are_swapped(capsys: pytest.CaptureFixture[str]) -> None:
+    def swap() -> None:
+        for old, new in (("a", "aside"), ("c", "a"), ("aside", "c")):
+            os.rename(old, new)
+
+    for name in "cdm":
+        os.mkdir(name)
+    other = POOL.replace("volume pool", "volume other").replace("namespace n", "namespace m").replace("a b", "c d")
+    mirror = "volume both\n  type cluster/afr\n  subvolumes pool other\nend-volume\n"
+    Path("p.vol").write_text(bricks(*"abncdm") + POOL + other + mirror)
+    assert main(["heal", "--accept", "other", "p.vol"]) == 0
+    swap()
+    capsys.readouterr()
+    assert main(["heal", "--accept", "a", "p.vol"]) == 1
+    assert "a: it has a disk of other (mount each disk at its own place" in capsys.readouterr().err
+    main(["status", "p.vol"])
+    assert "--accept" not in capsys.readouterr().out
+    swap()
+    assert main(["status", "--check", "p.vol"]) == 0
+    assert_whole()
+
+
+def test_the_disk_of_the_names_is_not_taken_for_one_with_files(capsys: pytest.CaptureFixture[str]) -> None:
+    os.rename("a", "aside")
+    os.rename("n", "a")
+    os.mkdir("n")
+    assert main(["heal", "--adopt", "p.vol"]) == 1
+    assert "a has the disk with the names" in capsys.readouterr().err
+    os.rename("n", "empty")
+    os.rename("a", "n")
+    os.rename("aside", "a")
+    assert_whole()
+
+
+class WithoutInodes(SickDisk):
+    """Makes no new file. With one inode left, tmpfs makes a file, but no link."""
+
+    has_one = False
+
+    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+        if name == "link" or (name == "open" and args[1] & os.O_EXCL and not self.has_one):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return call(*args, **more)
+
+
+def test_a_disk_without_inodes_can_be_read_and_counts_as_full() -> None:
+    assert_whole(seams=seams_with(disk := WithoutInodes()))
+    disk.has_one = True
+    assert_whole(seams=seams_with(disk))
+    assert Space(bavail=2, files=9, ffree=0).room == 0
+    assert Space(bavail=2, files=9, ffree=9).room == 8192
+    assert Space(bavail=2, files=0, ffree=0).room == 8192, "btrfs counts no inodes"
+
+
+class FullBelow(HangingDisk):
+    """Has no room for a new directory, and says that it is full."""
+
+    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+        if name == "mkdir" and len(args[0]) > 24 and self._is_below(args, more):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        found = call(*args, **more)
+        if name == "fstatvfs" and self._is_below(args, more):
+            return os.statvfs_result((*found[:3], 0, 0, *found[5:]))
+        return found
+
+
+def test_a_file_on_a_full_disk_replaces_one_in_a_directory_that_the_disk_lacks() -> None:
+    source = one_on("a").name
+    with volgraph.open_sync("p.vol", seams=seams_with(FullBelow("a"))) as vol:
+        vol.mkdir("/out")
+        vol.write_bytes("/out/t", b"old")
+        vol.rename(f"/d/e/{source}", "/out/t")
+        assert vol.read_bytes("/out/t") == f"/d/e/{source}".encode()
+        assert [entry.stat(follow_symlinks=False).st_size for entry in vol.scandir("/out")] == [7]
+        found = vol._portal.call(partial(look_over, vol.graph, adopt=True))
+        assert ("failed", b"/out/t") in [(each.kind, each.path) for each in found]
+        assert not vol.exists(f"/d/e/{source}")
+    assert main(["heal", "p.vol"]) == 0
+    assert (os.listdir("a/out"), os.listdir("b/out")) == (["t"], [])
+
+
+def test_a_copy_that_cannot_fit_on_the_disk_of_the_old_file_leaves_that_file() -> None:
+    Path("large").write_bytes(bytes([1]) * 100_000)
+    on_a, on_b = (f"/d/e/{one_on(disk).name}" for disk in "ab")
+    with volgraph.open_sync("p.vol", seams=seams_with(FullBelow("a"))) as vol:
+        with pytest.raises(OSError, match="the file that is there is unchanged"):
+            vol.copy_in("large", on_a)
+        vol.copy_in("large", on_b)
+        assert (vol.read_bytes(on_a), vol.stat(on_b).st_size) == (on_a.encode(), 100_000)

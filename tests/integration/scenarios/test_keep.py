@@ -1,0 +1,141 @@
+"""`volgraph keep` alone looks after a mirror whose server comes and goes while another program works on it."""
+
+from __future__ import annotations
+
+import random
+import re
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import attrs
+import pytest
+
+import volgraph
+from tests.support.scenarios.brick_contents import contents
+from tests.support.scenarios.serving import Served, client, mirror_of
+from volgraph.translators import Afr
+
+EVENT = re.compile(r"^\S+ \S+ (?:INFO|WARNING) (.*)$", re.MULTILINE)
+PATIENCE_SECONDS = 60.0
+
+
+class Workload(threading.Thread):
+    """Makes, writes, renames and removes small files. It heals nothing."""
+
+    def __init__(self, a: Served, b: Served) -> None:
+        super().__init__()
+        self._top = Afr("mirror", (client("a", a), client("b", b)), self_heal_daemon=False)
+        self._random = random.Random(7)
+        self.changes = 0
+        self.over = threading.Event()
+        self.error: BaseException | None = None
+
+    def run(self) -> None:
+        try:
+            with volgraph.open_sync(self._top) as volume:
+                for number in range(5):
+                    volume.mkdir(f"/{number}")
+                while not self.over.is_set():
+                    self._change(volume)
+                    self.changes += 1
+                    time.sleep(0.01)
+        except BaseException as error:
+            self.error = error
+
+    def _change(self, volume: volgraph.VolumeSync) -> None:
+        folder, name = (f"/{self._random.randrange(5)}" for _ in "ab")
+        path = folder + name
+        if not volume.exists(path) or self._random.random() < 0.6:
+            volume.write_bytes(path, self._random.randbytes(self._random.randrange(1, 9000)))
+        elif self._random.random() < 0.5:
+            volume.rename(path, f"{folder}/moved-{self._random.randrange(5)}")
+        else:
+            volume.unlink(path)
+
+
+@contextmanager
+def working(a: Served, b: Served) -> Iterator[Workload]:
+    workload = Workload(a, b)
+    workload.start()
+    try:
+        yield workload
+    finally:
+        workload.over.set()
+        workload.join(PATIENCE_SECONDS)
+        if workload.error is not None:  # it says more than what the caller has missed since
+            raise workload.error
+
+
+def wait_until(true: Callable[[], object], what: str) -> None:
+    end = time.monotonic() + PATIENCE_SECONDS
+    while not true():
+        assert time.monotonic() < end, what
+        time.sleep(0.1)
+
+
+@attrs.frozen
+class Log:
+    """What `volgraph keep` tells."""
+
+    file: Path
+
+    def events(self, *words: str) -> list[str]:
+        """Those with one of these words."""
+        return [text for text in EVENT.findall(self.file.read_text()) if any(word in text for word in words)]
+
+
+def lose_and_bring_back(b: Served, in_order: bool, workload: Workload, log: Log) -> None:
+    """End a server while the program works; start it again, and wait until it has what it missed.
+
+    If the end cuts a write off, its outcome is unknown on b. The heal then takes either copy, and may name a, too.
+    """
+    losses = len(log.events("lost b"))
+    (b.stop if in_order else b.kill)()
+    wait_until(lambda: len(log.events("lost b")) > losses, "the loss is told")
+    done = workload.changes
+    wait_until(lambda: workload.changes > done + 20, "work goes on")
+    b.start()
+    wait_until(lambda: re.search(r" on (a, )?b$", log.events("lost b", "has healed")[-1]), "what b missed is healed")
+
+
+def check(folder: Path, goes_on: Callable[[int], bool]) -> None:
+    """`goes_on(n)`: shall the server be ended once more after n times?"""
+    for name in "ab":
+        (folder / name).mkdir()
+    log, rounds = Log(folder / "log"), 0
+    with Served.brick(folder / "a") as a, Served.brick(folder / "b") as b, log.file.open("w") as stderr:
+        (folder / "mirror.vol").write_text(mirror_of(a, b))
+        keep = subprocess.Popen(
+            [sys.executable, "-m", "volgraph", "keep", "mirror.vol"], cwd=folder, stdout=subprocess.PIPE, stderr=stderr
+        )
+        try:
+            assert keep.stdout is not None
+            assert keep.stdout.readline() == b"keeping mirror\n"
+            with working(a, b) as workload:
+                wait_until(lambda: workload.changes > 20, "the workload has begun")
+                while goes_on(rounds):
+                    lose_and_bring_back(b, rounds % 2 == 1, workload, log)
+                    rounds += 1
+            wait_until(lambda: contents(folder / "a") == contents(folder / "b"), "the copies are equal")
+        finally:
+            keep.send_signal(signal.SIGTERM)
+            assert keep.wait(PATIENCE_SECONDS) == 0
+            keep.stdout.close()
+    told = [re.sub(": .*", "", text) for text in log.events("") if not re.search("healed|removed", text)]
+    assert told == ["mirror has lost b", "mirror has b back"] * rounds
+
+
+def test_a_server_that_comes_and_goes_is_healed_and_each_event_is_told_once(tmp_path: Path) -> None:
+    check(tmp_path, lambda rounds: rounds < 2)
+
+
+@pytest.mark.soak
+def test_the_same_for_ten_minutes(tmp_path: Path) -> None:
+    end = time.monotonic() + 600
+    check(tmp_path, lambda rounds: time.monotonic() < end)

@@ -1,0 +1,129 @@
+"""Programs work on one local mirror while the owner of its disks is killed again and again: nothing that was
+acknowledged is lost, no line is torn or there twice, and the copies are equal in the end."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.support.attaching.scene import command_process, mirror, program
+from tests.support.paths import ROOT
+from tests.support.scenarios.brick_contents import contents, differences, marks
+from tests.support.scenarios.storm_writer import COUNT, LOG, Promised
+
+WRITERS = 4
+LOOK_EVERY = 4
+"""After so many kills a person looks at the volume."""
+HASTE_EVERY = 5
+"""After so many kills the next owner is killed at once."""
+PATIENCE_SECONDS = 60.0
+
+
+def owner_of(brick: Path) -> int:
+    """The process that has a brick; 0 while there is none."""
+    record = dict(line.split(" ", 1) for line in (brick / ".glusterfs/volgraph.owner").read_text().splitlines())
+    return int(record["pid"]) if record.get("clean") == "0" else 0
+
+
+def next_owner(brick: Path, last: int) -> int:
+    """0: there is none yet."""
+    pid = owner_of(brick)
+    return 0 if pid == last else pid
+
+
+def has_grown(log: Path, size: int) -> bool:
+    return log.stat().st_size > size
+
+
+def wait_until(true: Callable[[], int], writers: Iterable[subprocess.Popen[str]], what: str) -> int:
+    end = time.monotonic() + PATIENCE_SECONDS
+    while not (found := true()):
+        assert time.monotonic() < end, what
+        assert all(writer.poll() is None for writer in writers), "a writer has failed"
+        time.sleep(0.01)
+    return found
+
+
+def storm(folder: Path, kills: int, seed: int) -> tuple[list[Promised], str]:
+    """What the writers were promised, and the spec. One owner after the other is killed, or told to end."""
+    rng, spec = random.Random(seed), mirror(folder)
+    with ExitStack() as stack:
+        first = stack.enter_context(program(spec))
+        first.tell(f"vol.write_bytes('{COUNT}', b'0' * 8) or vol.write_bytes('{LOG}', b'')")
+        owner = first.pid
+        line = [sys.executable, "-m", "tests.support.scenarios.storm_writer", spec]
+        writers = [
+            stack.enter_context(
+                subprocess.Popen(
+                    [*line, f"w{n}", f"{seed}{n}"], cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+                )
+            )
+            for n in range(WRITERS)
+        ]
+        for writer in writers:
+            stack.callback(writer.kill)
+            assert writer.stdout is not None
+            assert writer.stdout.readline() == "open\n"
+        log = folder / "a" / LOG[1:]
+        for number in range(kills):
+            if number % HASTE_EVERY:  # else this owner may not even have let the writers in
+                wait_until(partial(has_grown, log, log.stat().st_size), writers, "no writer goes on")
+            time.sleep(rng.random() * 0.7)
+            os.kill(owner, rng.choice([signal.SIGKILL, signal.SIGTERM]))
+            if number % LOOK_EVERY == 1:  # it meets no owner, or has the disks itself for a moment
+                told = command_process("status", spec)
+                assert told.returncode == 0, told
+            owner = wait_until(partial(next_owner, folder / "a", owner), writers, "no program takes the disks")
+        promised = [Promised(**json.loads(writer.communicate(timeout=PATIENCE_SECONDS)[0])) for writer in writers]
+        os.kill(owner, signal.SIGTERM)  # it would wait for further programs
+    return promised, spec
+
+
+def judge(folder: Path, spec: str, promised: list[Promised]) -> None:
+    healed = command_process("heal", spec)
+    assert healed.returncode == 0, healed
+    a, b = folder / "a", folder / "b"
+    assert differences(contents(a), contents(b)) == []
+    assert marks(a) + marks(b) == []
+
+    found = Counter((a / LOG[1:]).read_text().splitlines())
+    appended = {line for each in promised for line in each.appended}
+    in_doubt = {line for each in promised for line in each.in_doubt}
+    assert appended <= found.keys() <= appended | in_doubt
+    assert set(found.values()) == {1}
+
+    counted = [number for each in promised for number in each.counted]
+    assert len(set(counted)) == len(counted), "two writers had the lock at once"
+    assert int((a / COUNT[1:]).read_text()) >= max(counted)
+
+    files = {path: text for each in promised for path, text in each.files.items()}
+    assert {f"/{path.name}" for path in a.iterdir() if path.name[0] == "w"} == files.keys()
+    for path, text in files.items():
+        assert (a / path[1:]).read_text() == text, path
+
+
+def test_killed_owners_take_nothing_with_them(tmp_path: Path) -> None:
+    promised, spec = storm(tmp_path, kills=4, seed=1)
+    judge(tmp_path, spec, promised)
+
+
+@pytest.mark.soak
+def test_two_hundred_killed_owners_take_nothing_with_them(
+    tmp_path: Path, record_property: Callable[[str, object], None]
+) -> None:
+    promised, spec = storm(tmp_path, kills=200, seed=2)
+    judge(tmp_path, spec, promised)
+    kept = sum(len(each.appended) + len(each.counted) for each in promised)
+    record_property("killed owners", f"200 owners killed, {kept} lines and counts acknowledged, none lost")

@@ -1,0 +1,279 @@
+"""Linux has made a disk of a pool read-only. `drain` copies its files to the other disks."""
+
+import errno
+import os
+import shutil
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import volgraph
+from tests.proofs.power_loss.failing_disk import HangingDisk
+from tests.support.storage.sick import seams_with, told
+from volgraph.graph import ROOT_GFID, Call, Loc, State
+from volgraph.healing import drain, look_over
+from volgraph.health import health_of
+from volgraph.translators import Afr, Posix, Unify
+from volgraph.translators.cluster.unify.intents import Intent, declare
+from volgraph.translators.storage.posix.read_only_disk import CHANGING_CALLS, CHANGING_FLAGS
+
+FILES = {f"/d/{number}": b"%d" % number * 3000 for number in range(6)}
+
+
+class ReadOnlyBelow(HangingDisk):
+    """`bad`: contents that cannot be read. `changes_left`: so many changes of the other disks, then each fails."""
+
+    refuses, bad, changes_left = True, b"", float("inf")
+
+    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+        changes = name in CHANGING_CALLS or (name == "open" and args[1] & CHANGING_FLAGS)
+        if changes and not self._is_below(args, more):
+            self.changes_left -= 1
+            if self.changes_left < 0:
+                raise OSError(errno.EPERM, "killed")
+        elif changes and self.refuses:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+        if self.bad and name.startswith("pread") and os.pread(args[0], len(self.bad), 0) == self.bad:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return call(*args, **more)
+
+
+def pool(disks: str = "ab") -> Unify:
+    children = [Posix(name, directory=os.path.abspath(name)) for name in disks]
+    return Unify("pool", children, namespace=Posix("n", directory=os.path.abspath("n")), scheduler="rr")
+
+
+@pytest.fixture(autouse=True)
+def filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """All files are on `a`."""
+    monkeypatch.chdir(tmp_path)
+    for name in "abn":
+        os.mkdir(name)
+    with volgraph.open_sync(pool("a")) as vol:
+        vol.mkdir("/d")
+        for name, data in FILES.items():
+            vol.write_bytes(name, data)
+    with volgraph.open_sync(pool()) as vol:
+        vol.listdir("/d")
+
+
+@contextmanager
+def failing(disks: str = "ab", **how: Any) -> Iterator[Any]:
+    disk = ReadOnlyBelow("a")
+    with volgraph.open_sync(pool(disks), seams=seams_with(disk)) as vol:
+        vars(disk).update(how)
+        yield vol
+
+
+def drained(vol: Any) -> dict[str, str]:
+    """What stays, and why."""
+    return {each.path.decode(): each.why for each in vol._portal.call(drain, vol.graph, "a").left}
+
+
+def contents(vol: Any) -> dict[str, bytes]:
+    return {f"/d/{name}": vol.read_bytes(f"/d/{name}") for name in vol.listdir("/d")}
+
+
+def assert_tidy_when_it_is_back(expected: dict[str, bytes]) -> None:
+    with volgraph.open_sync(pool()) as vol:
+        assert contents(vol) == expected
+        assert vol._portal.call(look_over, vol.graph) == []
+    assert os.listdir("a/d") == []
+
+
+def test_all_files_are_saved_with_their_names_and_attributes() -> None:
+    with volgraph.open_sync(pool("a")) as vol:
+        vol.link("/d/0", "/second")
+        vol.symlink("d/1", "/link")
+        vol.setxattr("/d/2", "user.tag", b"red")
+        before = vol.stat("/d/2")
+    with failing() as vol:
+        lines = [each.line for each in vol._portal.call(health_of, vol.graph).commands]
+        assert "volgraph drain SPEC a" in lines
+        assert drained(vol) == {}
+        assert "volgraph drain SPEC a" not in [each.line for each in vol._portal.call(health_of, vol.graph).commands]
+    shutil.rmtree("a")
+    with volgraph.open_sync(pool("b")) as vol:
+        assert contents(vol) == FILES
+        assert (vol.stat("/second").st_ino, vol.stat("/second").st_nlink) == (vol.stat("/d/0").st_ino, 2)
+        assert vol.read_bytes("/link") == FILES["/d/1"]
+        assert (vol.getxattr("/d/2", "user.tag"), vol.stat("/d/2").st_mtime_ns) == (b"red", before.st_mtime_ns)
+        assert vol._portal.call(health_of, vol.graph).verdict == "healthy"
+
+
+def test_what_programs_do_before_and_after_it_stays_when_the_disk_is_back() -> None:
+    expected = dict(FILES)
+    with failing() as vol:
+        vol.rename("/d/0", "/d/renamed")
+        vol.unlink("/d/1")
+        vol.chmod("/d/2", 0o600)
+        assert drained(vol) == {}
+        vol.write_bytes("/d/renamed", b"later")
+        vol.unlink("/d/3")
+        vol.rename("/d/4", "/d/5")
+    expected |= {"/d/renamed": b"later", "/d/5": FILES["/d/4"]}
+    assert_tidy_when_it_is_back({name: data for name, data in expected.items() if name[3:] not in "0134"})
+    assert os.stat("b/d/2").st_mode & 0o777 == 0o600
+
+
+def test_what_would_be_lost_with_the_disk_is_named() -> None:
+    Path("a/d/by-hand").write_text("a stray")
+    with failing(bad=FILES["/d/3"]) as vol:
+        left = drained(vol)
+        assert left.keys() == {"/d/3", "/d/by-hand"}
+        assert "cannot read it" in left["/d/3"]
+        assert "is empty" not in vol._portal.call(health_of, vol.graph).sentence
+    assert sorted(os.listdir("b/d")) == [*"01245"]
+    with volgraph.open_sync(pool()) as vol:
+        assert contents(vol) == FILES
+
+
+def test_a_disk_that_fails_while_the_volume_is_open() -> None:
+    disk = ReadOnlyBelow("a")
+    disk.refuses = False
+    with volgraph.open_sync(pool(), seams=seams_with(disk)) as vol:
+        assert contents(vol) == FILES
+        disk.refuses = True
+        assert drained(vol) == {}
+        assert contents(vol) == FILES
+    assert_tidy_when_it_is_back(FILES)
+
+
+def test_an_old_state_of_the_disk_is_not_read() -> None:
+    os.system("cp -a a old")
+    with volgraph.open_sync(pool()) as vol:
+        vol.write_bytes("/d/0", b"later")
+    os.rename("a", "right")
+    os.rename("old", "a")
+    with failing() as vol, pytest.raises(OSError, match="it has old files"):
+        drained(vol)
+    assert os.listdir("b/d") == []
+
+
+def test_below_a_mirror_the_other_copy_counts() -> None:
+    os.mkdir("other")
+
+    def mirror() -> Afr:
+        return Afr("mirror", [pool(), Posix("other", directory=os.path.abspath("other"))])
+
+    with volgraph.open_sync(mirror()) as vol:
+        vol.heal(accept="other")
+    with volgraph.open_sync(mirror(), seams=seams_with(ReadOnlyBelow("a"))) as vol, pytest.raises(OSError) as caught:
+        drained(vol)
+    assert caught.value.errno == errno.ENOTCONN
+
+
+@pytest.mark.parametrize("then", ["again", "it is back"])
+def test_a_drain_that_is_cut_off_at_any_change(then: str) -> None:
+    with volgraph.open_sync(pool()) as vol:
+        for name in list(FILES)[1:]:
+            vol.unlink(name)
+    os.system("mkdir start && cp -a a b n start")
+    for changes in count():
+        with failing(changes_left=changes) as vol:
+            try:
+                is_done = not drained(vol)
+            except OSError:
+                is_done = False
+            vol.graph.seams.blocking.disk.changes_left = float("inf")
+        with failing() if then == "again" else volgraph.open_sync(pool()) as vol:
+            assert drained(vol) == {}, changes
+        assert_tidy_when_it_is_back({"/d/0": FILES["/d/0"]})
+        if is_done:
+            break
+        os.system("rm -r a b n && cp -a start/* .")
+    assert changes > 20
+
+
+def test_the_first_refusal_takes_the_disk_down_and_a_half_done_rename_stops_no_drain() -> None:
+    disk = ReadOnlyBelow("a")
+    disk.refuses = False
+    with volgraph.open_sync(top := pool(), seams=seams_with(disk)) as vol:
+        for name in ("/d/x", "/d/y"):
+            vol.write_bytes(name, b"new")
+        (on_b,), (on_a,) = os.listdir("b/d"), {*"xy"} & {*os.listdir("a/d")}
+        vol.unlink(f"/d/{on_a}")
+        disk.refuses = True
+        vol.rename(f"/d/{on_b}", "/d/0")  # the old file cannot be removed
+        vol._portal.call(told, top.children[0], State.DOWN)
+    with failing() as vol:
+        assert drained(vol) == {}
+    assert_tidy_when_it_is_back(FILES | {"/d/0": b"new"})
+
+
+@pytest.mark.parametrize("is_made", [True, False])
+def test_a_create_that_was_cut_off_stops_no_drain(is_made: bool) -> None:
+    with volgraph.open_sync(top := pool()) as vol:
+        loc = Loc(parent=vol._portal.call(looked_up, top, b"d"), name=b"0")
+        gfid = vol._portal.call(looked_up, top, b"0", loc.parent)
+        vol._portal.call(declare, top.members, gfid, Intent.of(loc))
+    if not is_made:
+        os.unlink("a/d/0")
+    with failing() as vol:
+        assert drained(vol) == {}
+    assert_tidy_when_it_is_back({name: data for name, data in FILES.items() if is_made or name != "/d/0"})
+
+
+async def looked_up(top: Unify, name: bytes, parent: Any = ROOT_GFID) -> Any:
+    return (await top.lookup(Call(), Loc(parent=parent, name=name))).iatt.gfid
+
+
+def rescued_changed_and_lost() -> None:
+    with failing() as vol:
+        assert drained(vol) == {}
+        vol.write_bytes("/d/0", b"x" * 3000)
+        vol.write_bytes("/d/1", b"later")
+        vol.rename("/d/1", "/d/renamed")
+    shutil.rmtree("b")
+    os.mkdir("b")
+
+
+def test_an_old_copy_is_not_read_until_a_heal_has_named_it() -> None:
+    rescued_changed_and_lost()
+    with volgraph.open_sync(top := pool()) as vol:
+        vol._portal.call(top.accept, "b")
+        assert vol.read_bytes("/d/2") == FILES["/d/2"]
+        for name in ("/d/0", "/d/renamed"):
+            with pytest.raises(OSError, match="old copy"):
+                vol.read_bytes(name)
+        found = vol._portal.call(look_over, vol.graph)
+        assert sorted((each.kind, each.path) for each in found) == [("older", b"/d/0"), ("older", b"/d/renamed")]
+        assert vol.read_bytes("/d/renamed") == FILES["/d/1"]
+        assert "is empty" not in vol._portal.call(health_of, vol.graph).sentence
+
+
+def test_a_second_drain_saves_what_has_not_changed() -> None:
+    rescued_changed_and_lost()
+    os.mkdir("c")
+    with failing("abc") as vol:
+        assert ["b, which is away" in why for why in drained(vol).values()] == [True] * len(FILES)
+        vol._portal.call(vol.graph.top.accept, "b")
+        left = drained(vol)
+        assert left.keys() == {"/d/0", "/d/renamed"}
+        assert all("old copy" in why for why in left.values())
+        assert vol.read_bytes("/d/2") == FILES["/d/2"]
+
+
+def test_an_edit_on_the_repaired_disk_stays() -> None:
+    with failing() as vol:
+        assert drained(vol) == {}
+        vol.unlink("/d/1")
+    time.sleep(0.05)
+    for name in ("a/d/0", "a/d/1"):
+        Path(name).write_text("precious")
+    with volgraph.open_sync(pool()) as vol:
+        found = vol._portal.call(look_over, vol.graph)
+    assert sorted((each.kind, each.path) for each in found) == [("double", b"/d/0"), ("stray", b"/d/1")]
+
+
+def test_a_file_that_was_saved_anew_on_the_disk_is_not_taken_for_its_backup() -> None:
+    os.rename("a/d/0", "a/d/0~")
+    Path("a/d/0").write_text("new")
+    with failing() as vol:
+        assert "copy it from the disk to a safe place first" in drained(vol)["/d/0"]
+    assert "0" not in os.listdir("b/d")

@@ -1,0 +1,173 @@
+"""Operating a tree whose inner nodes are servers, with real processes on loopback."""
+
+import shlex
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import anyio
+import attrs
+import pytest
+
+import volgraph
+from tests.support.scenarios.serving import Served, client
+from volgraph.translators import Afr, Client
+
+LEAVES = ("one", "two")
+
+
+def volume(name: str, kind: str, children: str = "", **options: object) -> str:
+    lines = [f"volume {name}", f"type {kind}"]
+    lines += [f"option {key.replace('_', '-')} {value}" for key, value in options.items()]
+    return "\n".join([*lines, *([f"subvolumes {children}"] if children else []), "end-volume\n"])
+
+
+def remote(name: str, server: Served, export: str = "brick") -> str:
+    where = {"remote_host": f"127.0.0.1:{server.port}", "remote_subvolume": export}
+    return volume(name, "protocol/client", **where, reconnect_interval=0.1, ping_timeout=4)
+
+
+def server_of(*exports: str) -> str:
+    allowed = {f"auth.addr.{name}.allow": "127.0.0.1" for name in exports}
+    return volume("server", "protocol/server", " ".join(exports), listen_port="{port}", **allowed)
+
+
+@attrs.define
+class Site:
+    folder: Path
+    stack: ExitStack
+    servers: dict[str, Served] = attrs.field(factory=dict)
+
+    def serve(self, name: str, spec: str) -> Served:
+        self.servers[name] = served = self.stack.enter_context(Served(self.folder, name, spec))
+        (self.folder / f"{name}.vol").write_text(spec.replace("{port}", str(served.port)))
+        return served
+
+    def leaf(self, name: str) -> Served:
+        (self.folder / name).mkdir()
+        return self.serve(name, volume("brick", "storage/posix", directory=name) + server_of("brick"))
+
+    def inner(self, name: str = "east") -> Served:
+        """Serve `east`, a mirror of the two leaves."""
+        leaves = [remote(leaf, self.servers.get(leaf) or self.leaf(leaf)) for leaf in LEAVES]
+        return self.serve(name, "".join(leaves) + volume("east", "cluster/afr", "one two") + server_of("east"))
+
+    def run(self, *words: str, cwd: Path | None = None) -> tuple[int, str]:
+        """Run a command. Return its exit status, and stdout followed by stderr."""
+        command = [sys.executable, "-m", "volgraph", *words]
+        done = subprocess.run(command, cwd=cwd or self.folder, text=True, capture_output=True, timeout=90, check=False)
+        return done.returncode, done.stdout + done.stderr
+
+    def status_with(self, text: str) -> str:
+        """Wait until `status` of the top prints this text, and return the output."""
+        deadline = time.monotonic() + 60
+        while text not in (output := self.run("status", "top.vol")[1]):
+            assert time.monotonic() < deadline, output
+        return output
+
+    def replace_a_leaf(self) -> None:
+        """Start a tree with one directory in it, then give the leaf `one` an empty disk."""
+        (self.folder / "top.vol").write_text(remote("east", self.inner(), "east"))
+        assert self.run("mkdir", "--wait", "60", "top.vol:/folder")[0] == 0
+        self.servers["one"].stop()
+        shutil.rmtree(self.folder / "one")
+        (self.folder / "one").mkdir()
+        self.servers["one"].start()
+        self.status_with("kept out")
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    with ExitStack() as stack:
+        yield Site(tmp_path, stack)
+
+
+@pytest.mark.both_loops
+@pytest.mark.anyio
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.parametrize("fault", ["kill", "freeze"])
+async def test_a_standby_takes_over_in_mid_write(site: Site, fault: str) -> None:
+    first, second, west = site.inner("first"), site.inner("second"), site.leaf("west")
+    hosts = f"127.0.0.1:{first.port},127.0.0.1:{second.port}"
+    east = Client("east", remote_host=hosts, remote_subvolume="east", ping_timeout=3)
+    with anyio.fail_after(120):
+        async with volgraph.open(Afr("top", [east, client("west", west)]), wait=60) as vol:
+            used, standby = (first, second) if east.endpoint.port == first.port else (second, first)
+            async with await vol.open("/log", "w") as file:
+                await file.write(b"before ")
+                getattr(used, fault)()
+                await file.write(b"during ")
+                await file.write(b"after")
+            while east.state is not volgraph.graph.State.UP or not (await vol.heal()).clean:  # noqa: ASYNC110
+                await anyio.sleep(0.2)
+            assert vol.status().children[0].server == f"127.0.0.1:{standby.port}"
+    assert [(site.folder / leaf / "log").read_bytes() for leaf in LEAVES] == [b"before during after"] * 2
+
+
+def test_the_suggested_command_fills_a_new_leaf_beside_the_inner_server(site: Site) -> None:
+    site.replace_a_leaf()
+    command = f"volgraph heal --accept one {site.folder}/east.vol"
+    (line,) = [line for line in site.status_with("To type next").splitlines() if line.strip().startswith(command)]
+    assert "# on 127.0.0.1: only if the disk of one was replaced" in line
+    assert "volgraph heal top.vol" in site.status_with("To type next")
+
+    status, output = site.run("heal", "--accept", "one", "top.vol")
+    assert status == 1
+    assert f"Run: {command} (on 127.0.0.1: for one of east)" in output
+
+    status, output = site.run("heal", "--verify", "top.vol")
+    assert status == 1
+    assert f"behind east at 127.0.0.1:{site.servers['east'].port}: one of east is quarantined" in output
+    assert command in output
+
+    log = (site.folder / "east.log").read_text()
+    assert f"To type next, on {socket.gethostname()}: volgraph heal --accept one" in log
+    assert "2 copies is enough to go on" in log
+    assert "quorum-count" not in log
+
+    status, output = site.run(*shlex.split(line, comments=True)[1:], cwd=site.folder / "two")
+    assert status == 0, output
+    assert (site.folder / "one/folder").is_dir()
+    deadline = time.monotonic() + 60  # the running server admits the leaf at its next check
+    while (healed := site.run("heal", "top.vol"))[0]:
+        assert time.monotonic() < deadline, healed
+
+
+def test_commands_use_the_export_of_a_spec_without_binding_its_port(site: Site) -> None:
+    for name in "abc":
+        (site.folder / name).mkdir()
+    bricks = "".join(volume(name, "storage/posix", directory=name) for name in "abc")
+    mirror = bricks + volume("mirror", "cluster/afr", "a b")
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = str(taken.getsockname()[1])
+        (site.folder / "part.vol").write_text(mirror + server_of("a", "mirror").replace("{port}", port))
+        (site.folder / "two.vol").write_text(mirror + server_of("c", "mirror").replace("{port}", port))
+        assert site.run("mkdir", "part.vol:/first") == (0, "")
+        assert site.run("status", "two.vol")[0] == 0
+        assert site.run("heal", "two.vol")[0] == 0
+        assert site.run("keep", "--until-idle", "0.1", "part.vol")[0] == 0
+        status, output = site.run("ls", "two.vol:/")
+        assert status == 2
+        assert "name one with --top: c, mirror" in output
+
+    site.serve("part", mirror + server_of("a", "mirror"))
+    assert site.run("mkdir", "part.vol:/second") == (0, "")
+    assert sorted(path.name for path in (site.folder / "b").glob("[a-z]*")) == ["first", "second"]
+
+
+def test_heal_fails_while_an_inner_server_is_offline(site: Site) -> None:
+    for name in ("east", "west"):
+        bricks = "".join(volume(name + side, "storage/memory") for side in "01")
+        site.serve(name, bricks + volume(name, "cluster/afr", f"{name}0 {name}1") + server_of(name))
+    clients = "".join(remote(name, site.servers[name], name) for name in ("east", "west"))
+    (site.folder / "top.vol").write_text(clients + volume("top", "cluster/afr", "east west"))
+    assert site.run("heal", "top.vol")[0] == 0
+    site.servers["west"].kill()
+    status, output = site.run("heal", "top.vol")
+    assert status == 1
+    assert "away         copy west" in output

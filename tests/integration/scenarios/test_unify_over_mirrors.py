@@ -1,0 +1,324 @@
+"""A home with photos on a mirror and the rest on a single disk: what cannot be taken back waits for the whole mirror,
+and a photo with a single copy is told of."""
+
+import os
+import shutil
+import time
+from pathlib import Path
+
+import fsspec
+import pytest
+
+import volgraph
+from tests.support.attaching.scene import program
+from tests.support.commands import Run
+from tests.support.gluster.volfiles import volume
+from volgraph.command import main
+
+DISKS = ("red", "blue", "black", "white", "names")
+
+
+def write_spec(cases: str = "*.jpg:twice", single: str = "black", more: str = "") -> None:
+    bricks = "".join(volume(name, "storage/posix", {"directory": name}) for name in DISKS if more or name != "white")
+    options = {"namespace": "names", "scheduler": "switch", "switch.case": cases}
+    top = volume("home", "cluster/unify", options, "twice", single)
+    Path("home.vol").write_text(bricks + volume("twice", "cluster/afr", {}, "red", "blue") + more + top)
+
+
+@pytest.fixture(autouse=True)
+def _home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in DISKS:
+        Path(name).mkdir()
+    write_spec()
+
+
+def put(**files: bytes) -> None:
+    with volgraph.open_sync("home.vol") as vol:
+        for name, data in files.items():
+            vol.write_bytes(f"/{name.replace('_', '.')}", data)
+
+
+def disks_with(name: str) -> set[str]:
+    return {disk for disk in DISKS if disk != "names" and Path(disk, name).exists()}
+
+
+def only_the_older_copy_is_here() -> None:
+    put(edited_jpg=b"old", removed_jpg=b"removed")
+    os.rename("red", "red.away")
+    put(edited_jpg=b"edited", new_jpg=b"new")
+    assert main(["rm", "home.vol:/removed.jpg"]) == 0
+    os.rename("blue", "blue.away")
+    os.rename("red.away", "red")
+
+
+@pytest.mark.parametrize("seen_by_mirror", [False, True])
+def test_a_photo_that_is_saved_anew_on_both_disks_is_the_photo(seen_by_mirror: bool) -> None:
+    put(one_jpg=b"old")
+    time.sleep(0.02)  # the times of a disk are coarse
+    for disk in ("red", "blue"):
+        Path(disk, "saving").write_bytes(b"saved anew")
+        Path(disk, "saving").rename(Path(disk, "one.jpg"))
+    with volgraph.open_sync("home.vol") as vol:
+        if seen_by_mirror:
+            vol.heal(verify=True)
+        assert vol.read_bytes("/one.jpg") == b"saved anew"
+
+
+@pytest.mark.parametrize("new", ["best.jpg", "trip/day/best.jpg"])
+def test_a_photo_that_is_renamed_on_one_disk_is_adopted_as_a_file_of_its_own(new: str) -> None:
+    with volgraph.open_sync("home.vol") as vol:
+        vol.makedirs("/trip/day")
+        vol.write_bytes("/trip/one.jpg", b"precious")
+    Path("red/trip/one.jpg").rename(Path("red", new))
+    main(["heal", "--adopt", "home.vol"])
+    with volgraph.open_sync("home.vol") as vol:
+        vol.write_bytes("/trip/one.jpg", b"new")
+        others = [f"{at}/{name}" for at, _, names in vol.walk("/") for name in names if name != "one.jpg"]
+        assert {vol.read_bytes(path) for path in others} == {b"precious"}
+
+
+def test_the_adoption_of_two_different_files_of_one_name_tells_the_conflict(run: Run) -> None:
+    Path("red/one.jpg").write_bytes(b"red")
+    Path("blue/one.jpg").write_bytes(b"of the blue disk")
+
+    status, told = run("heal", "--adopt", "home.vol")
+
+    assert status == 1
+    assert "1 in conflict" in told
+    assert "heal --resolve source=blue home.vol:/one.jpg" in told
+
+
+# --- a mirror that lacks a copy --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "command", ["drain home.vol twice", "balance --fewer-copies home.vol", "heal --lost --discard", "heal --adopt"]
+)
+def test_nothing_is_decided_by_a_mirror_whose_newer_disk_may_be_away(run: Run, command: str) -> None:
+    only_the_older_copy_is_here()
+    write_spec("*.jpg:black")
+
+    status, told = run(*command.split(), *(["home.vol"] if command.startswith("heal") else []))
+    assert status == 1
+    assert "twice works without blue, which may have newer files" in told
+
+    os.rename("blue.away", "blue")
+    assert run("heal", "home.vol")[0] == 0
+    with volgraph.open_sync("home.vol") as vol:
+        assert {name: vol.read_bytes(f"/{name}") for name in vol.listdir("/")} == {
+            "edited.jpg": b"edited",
+            "new.jpg": b"new",
+        }
+
+
+def test_a_file_is_not_called_lost_while_the_copy_is_away_that_may_have_it(run: Run) -> None:
+    only_the_older_copy_is_here()
+    told = run("heal", "home.vol")[1]
+    assert "stray        /removed.jpg" in told, "the heal has looked at the files"
+    assert "--discard" not in told
+
+
+def test_a_heal_does_not_go_by_names_whose_newer_copy_may_be_away(run: Run) -> None:
+    bricks = "".join(volume(name, "storage/posix", {"directory": name}) for name in ("red", "blue", "black"))
+    top = volume("home", "cluster/unify", {"namespace": "names"}, "black")
+    Path("home.vol").write_text(bricks + volume("names", "cluster/afr", {}, "red", "blue") + top)
+    put(moved_txt=b"moved")
+    put(edited_jpg=b"old", removed_jpg=b"removed")
+    os.rename("red", "red.away")
+    put(edited_jpg=b"edited", new_jpg=b"new")
+    assert run("mv", "home.vol:/moved.txt", "home.vol:/here.txt")[0] == run("rm", "home.vol:/removed.jpg")[0] == 0
+    os.rename("blue", "blue.away")
+    os.rename("red.away", "red")
+
+    status, told = run("heal", "home.vol")
+    assert status == 1
+    assert "not compared with the disks, as names works without blue" in told
+    assert "heal --forget blue" in told
+    assert "--adopt" not in told
+    assert "--discard" not in told
+    assert disks_with("here.txt") == {"black"}
+
+    os.rename("blue.away", "blue")
+    assert run("heal", "home.vol")[0] == 0, "and no conflict is left"
+
+
+def test_a_mirror_is_drained_once_its_dead_disk_is_forgotten(run: Run) -> None:
+    put(a_jpg=b"a")
+    shutil.rmtree("blue")
+    write_spec("*.jpg:black")
+    assert "heal --forget blue" in run("drain", "home.vol", "twice")[1]
+    assert run("heal", "--forget", "blue", "home.vol")[0] == 0
+    assert run("drain", "home.vol", "twice")[0] == 0
+    assert Path("black/a.jpg").read_bytes() == b"a"
+
+
+@pytest.mark.parametrize("command", ["drain home.vol twice", "balance --fewer-copies home.vol"])
+def test_a_file_whose_copies_differ_unseen_stays_on_its_mirror(run: Run, command: str) -> None:
+    end = b"." * (64 << 10)  # the first lookup compares so much
+
+    def put(disk: str, data: bytes) -> None:
+        Path(disk, "letter.txt").write_bytes(end + data + end)
+        os.utime(Path(disk, "letter.txt"), (10**9, 10**9))
+
+    put("red", b"GOOD")
+    put("blue", b"GOOD")
+    assert run("heal", "--adopt", "home.vol")[0] == 0
+    put("red", b"G#OD")  # bit rot
+
+    status, told = run(*command.split())
+    assert status == 1
+    assert "/letter.txt  (its copies on twice differ" in told
+    assert Path("blue/letter.txt").read_bytes() == end + b"GOOD" + end
+    assert "source=blue" in run("heal", "home.vol")[1]
+
+
+# --- a file that gets its name last ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("first", [".a.jpg.Xy12zQ", "a.jpg.part", "a.jpg.crdownload"])
+def test_a_photo_that_is_written_under_a_name_that_tells_has_two_copies(run: Run, first: str) -> None:
+    with volgraph.open_sync("home.vol") as vol:
+        vol.write_bytes(f"/{first}", b"a")
+        vol.rename(f"/{first}", "/a.jpg")
+    assert disks_with("a.jpg") == {"red", "blue"}
+    assert run("status", "--check", "home.vol")[0] == 0
+
+
+@pytest.mark.parametrize("name", ["a.jpg", "long " * 20 + ".jpg"])
+def test_a_photo_of_a_transaction_has_two_copies(tmp_path: Path, name: str) -> None:
+    files = fsspec.filesystem("volgraph", spec=f"{tmp_path}/home.vol", skip_instance_cache=True)
+    try:
+        with files.transaction, files.open(f"/{name}", "wb") as file:
+            file.write(b"a")
+    finally:
+        files.close()
+    assert disks_with(name) == {"red", "blue"}
+
+
+@pytest.mark.parametrize("how", ["rename", "link"])
+def test_a_photo_that_was_written_under_any_other_name_is_told_of(
+    run: Run, how: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with volgraph.open_sync("home.vol") as vol:
+        vol.write_bytes("/tmp1", b"a")
+        vol.rename("/tmp1", "/a.txt")
+        assert "fewer copies" not in caplog.text
+        getattr(vol, how)("/a.txt", "/a.jpg")
+        if how == "link":
+            vol.unlink("/a.txt")
+    assert "'a.jpg' gets fewer copies" in caplog.text
+    assert run("status", "--check", "home.vol")[0] == 1
+    assert "1 file has fewer copies" in run("heal", "home.vol")[1]
+
+    assert run("balance", "home.vol")[0] == 0
+    assert disks_with("a.jpg") == {"red", "blue"}
+    assert run("status", "--check", "home.vol")[0] == 0
+
+
+def test_a_heal_counts_the_files_of_a_new_pattern_and_sees_when_they_are_gone(run: Run) -> None:
+    put(a_png=b"a", b_png=b"b", c_txt=b"c")
+    write_spec("*.png:twice")
+    assert "2 files have fewer copies" in run("heal", "home.vol")[1]
+    assert run("status", "--check", "home.vol")[0] == 1
+
+    assert run("rm", "home.vol:/a.png", "home.vol:/b.png")[0] == 0
+    assert "fewer copies" not in run("heal", "home.vol")[1]
+    assert run("status", "--check", "home.vol")[0] == 0
+
+
+# --- the single disk -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("copies", [("black", "white"), ("white", "black")])
+def test_a_single_disk_gets_a_twin(run: Run, copies: tuple[str, str]) -> None:
+    put(a_txt=b"a")
+    write_spec(single="second", more=volume("second", "cluster/afr", {}, *copies))
+    assert "heal --accept white" in run("status", "home.vol")[1]
+    put(b_txt=b"b")
+    assert run("heal", "--accept", "white", "home.vol")[0] == 0
+    assert run("heal", "--forget", "black", "home.vol")[0] == 1
+
+    assert run("status", "--check", "home.vol")[0] == 0
+    os.rename("black", "black.away")
+    with volgraph.open_sync("home.vol") as vol:
+        assert (vol.read_bytes("/a.txt"), vol.read_bytes("/b.txt")) == (b"a", b"b")
+
+
+def test_the_files_are_named_that_go_back_in_time_with_a_restored_disk(run: Run) -> None:
+    put(a_txt=b"old", b_txt=b"same")
+    os.system("cp -a black backup")
+    put(a_txt=b"newer and longer")
+    shutil.rmtree("black")
+    os.rename("backup", "black")
+
+    (line,) = [line for line in run("heal", "--accept", "black", "home.vol")[1].splitlines() if "older" in line]
+    assert line.startswith("older        /a.txt  on black  (3 bytes of ")
+    assert "the volume had 16 bytes" in line
+
+
+@pytest.mark.parametrize("words", [("heal",), ("heal", "--lost")])
+def test_a_heal_beside_a_program_tells_of_a_disk_that_is_away(run: Run, words: tuple[str, ...], tmp_path: Path) -> None:
+    put(a_txt=b"a")
+    os.rename("black", "black.away")
+    with program(f"{tmp_path}/home.vol"):
+        status, told = run(*words, "home.vol")
+    assert status == 1
+    assert "away         part black" in told
+
+
+def test_an_empty_mount_point_in_place_of_a_forgotten_disk_holds_nothing_up(run: Run) -> None:
+    put(a_jpg=b"a")
+    shutil.rmtree("blue")
+    os.mkdir("blue")
+    assert "heal --forget blue" in run("heal", "--adopt", "home.vol")[1]
+    assert run("heal", "--forget", "blue", "home.vol")[0] == 0
+    assert "0 discarded" in run("heal", "--lost", "--discard", "home.vol")[1]
+
+
+def test_one_disk_does_not_stand_for_its_mirror_until_a_person_says_so(run: Run) -> None:
+    only_the_older_copy_is_here()
+    spec = Path("home.vol").read_text()
+    Path("home.vol").write_text(spec.replace("subvolumes twice", "subvolumes red").replace(":twice", ":red"))
+
+    assert run("cat", "home.vol:/edited.jpg")[0] == 1
+    assert "only one disk of the mirror twice" in run("status", "home.vol")[1]
+    assert run("heal", "--lost", "--discard", "home.vol")[0] == 1
+    told = run("heal", "--accept", "red", "home.vol")[1]
+    assert "older        /edited.jpg" in told
+    assert "lost         /new.jpg" in told
+    assert run("cat", "home.vol:/edited.jpg") == (0, "old")
+
+
+def test_a_heal_names_the_files_of_a_restored_mirror_and_none_whose_time_was_set(run: Run) -> None:
+    put(a_jpg=b"old", b_jpg=b"b")
+    with volgraph.open_sync("home.vol") as vol:
+        vol.utime("/b.jpg", (10**9, 10**9))
+    os.system("cp -a red red.old; cp -a blue blue.old")
+    put(a_jpg=b"newer")
+    os.system("rm -r red blue; mv red.old red; mv blue.old blue")
+
+    told = run("heal", "home.vol")[1]
+    assert "older        /a.jpg" in told
+    assert "b.jpg" not in told
+
+
+def test_a_file_that_becomes_a_photo_while_its_disk_is_away_is_told_of(run: Run) -> None:
+    put(a_txt=b"a")
+    os.rename("black", "black.away")
+    assert run("mv", "home.vol:/a.txt", "home.vol:/a.jpg")[0] == 0
+    os.rename("black.away", "black")
+    assert "fewer copies" in run("status", "home.vol")[1]
+
+
+def test_a_twin_that_was_first_used_without_the_disk_is_put_right_by_the_commands_that_are_told(run: Run) -> None:
+    put(a_txt=b"a")
+    write_spec(single="second", more=volume("second", "cluster/afr", {}, "black", "white"))
+    os.system("mv black black.away; mkdir black")
+    run("status", "home.vol")
+    os.system("rm -r black; mv black.away black")
+
+    assert "heal --accept black" in run("status", "home.vol")[1]
+    assert run("heal", "--accept", "black", "home.vol")[0] == 0
+    assert run("status", "--check", "home.vol") == (0, "")
+    assert Path("white/a.txt").read_bytes() == b"a"

@@ -1,0 +1,251 @@
+"""A client dies when its change of names has reached only some servers. Another one uses these names before a heal.
+All that it sees, before the heal and after it, must fit a directory in which the change was made, or one in which it
+was not."""
+
+import errno
+import os
+import random
+import shutil
+from functools import partial
+from itertools import combinations, product
+from pathlib import Path
+
+import anyio
+import pytest
+
+from tests.support.cluster.interrupted_changes import do, fill, take_away, tree, two_clients
+from volgraph import testing
+from volgraph.graph import ReplyFuture
+from volgraph.translators import Afr, Client
+
+CHANGES = {
+    "a file is renamed": ("d/S", "rename d/S d/T"),
+    "a file replaces another": ("d/S d/T", "rename d/S d/T"),
+    "a folder is renamed": ("d/S/ d/S/f", "rename d/S d/T"),
+    "a folder replaces another": ("d/S/ d/S/f d/T/", "rename d/S d/T"),
+    "a file is moved": ("d/S", "rename d/S e/T"),
+    "a file is moved onto another": ("d/S e/T", "rename d/S e/T"),
+    "a folder is moved": ("d/S/ d/S/f", "rename d/S e/T"),
+    "a file is linked": ("d/S", "link d/S d/T"),
+    "a file is removed": ("d/S", "unlink d/S"),
+    "a folder is removed": ("d/S/", "rmdir d/S"),
+    "a folder is made": ("", "mkdir d/S"),
+}
+"""What is there before, and the change."""
+USES = [
+    "rename {} d/done",
+    "rename {} done",
+    "rename d/file {}",
+    "rename d/folder {}",
+    "link {} d/second",
+    "unlink {}",
+    "rmdir {}",
+    "rmtree {}",
+    "mkdir {}",
+    "write_bytes {}",
+    "write_bytes {}/new",
+    "write_bytes {}-beside",
+    "heal",
+]
+
+
+class Directory:
+    """The same calls on a real directory."""
+
+    def __init__(self, root):
+        shutil.rmtree(root, ignore_errors=True)
+        root.mkdir()
+        self.root = root
+
+    async def heal(self):
+        pass
+
+    def __getattr__(self, name):
+        async def call(*args):
+            function = getattr(os, name, None) or getattr(shutil, name, None) or getattr(Path, name)
+            return function(*[self.root / each[1:] if isinstance(each, str) else each for each in args])
+
+        return call
+
+
+async def expected(folder, paths, before, steps):
+    directory = Directory(folder)
+    await fill(directory, paths)
+    assert all([await do(directory, step) for step in before])
+    return [await do(directory, step) for step in steps], await tree(directory)
+
+
+async def die_in(vol, network, change, reached, when_lost=lambda *args: None, fop=None):
+    """The change is sent only to the servers that it has `reached`."""
+    lost = []
+
+    def lose(client, *args):
+        when_lost(client, *args)
+        lost.append(ReplyFuture())
+        return lost[-1]
+
+    for client in vol.graph.find(Client):
+        if client.remote_host not in reached:
+            setattr(client, fop or change.split()[0], partial(lose, client))
+    async with anyio.create_task_group() as group:
+        group.start_soon(do, vol, change)
+        await anyio.sleep(1)
+        assert lost
+        network.die("dying")
+        await anyio.sleep(1)
+        for answer in lost:
+            answer.reject(OSError(errno.ENOTCONN, "dead"))
+
+
+async def seen(paths, change, steps, servers, reached, away, eager):
+    """`away`: the servers that the second client does not reach during its steps."""
+    async with two_clients(servers, eager) as (network, bricks, dying, vol):
+        await fill(vol, paths)
+        await anyio.sleep(10)
+        await die_in(dying, network, change, reached)
+        await take_away(network, away)
+        results, before = [await do(vol, step) for step in steps], await tree(vol)
+        network.mend()
+        await anyio.sleep(20)
+        back = await tree(vol) if away else before
+        report = await vol.heal()
+        assert report.clean, report
+        assert all(brick.image() == bricks[0].image() for brick in bricks)
+        assert not vol.graph.find(Afr)[0].copies.announcing
+        healed = await tree(vol)
+        if not any(step.startswith("link") for step in (change, *steps)):
+            assert {(await vol.stat(path)).st_nlink for path in healed if healed[path]} == {1}
+        return results, before, back, healed
+
+
+def cases(change, servers, sample):
+    """The servers that the change reaches, and what the other client does then."""
+    some = [each for count in range(1, len(servers)) for each in combinations(servers, count)]
+    every = [*product(some, sorted({use.format(path) for use in USES for path in change.split()[1:]}))]
+    return every if sample is None else random.Random(change + servers).sample(every, sample)
+
+
+samples = pytest.mark.parametrize("sample", [5, pytest.param(None, marks=pytest.mark.soak)])
+
+
+@samples
+@pytest.mark.parametrize(
+    ("servers", "eager"), [("ab", "auto auto"), ("ab", "auto off"), ("ab", "off off"), ("abc", "off auto")]
+)
+@pytest.mark.parametrize("name", CHANGES)
+def test_the_change_was_made_or_was_not(tmp_path, name, servers, eager, sample):
+    paths, change = CHANGES[name]
+    for reached, step in cases(change, servers, sample):
+        story = partial(seen, paths, change, [step], servers, reached, "", eager.split())
+        results, before, _, healed = testing.run(story, seed=1).value
+        allowed = [anyio.run(expected, tmp_path / "model", paths, first, [step]) for first in ([], [change])]
+        assert (results, before) in allowed, (reached, step)
+        assert healed == before, (reached, step)
+
+
+@samples
+@pytest.mark.parametrize(("servers", "away"), [("ab", "a"), ("ab", "b"), ("abc", "a")])
+@pytest.mark.parametrize("name", CHANGES)
+def test_a_server_that_comes_back_undoes_no_later_change_of_names(tmp_path, name, servers, away, sample):
+    """It may bring an object that the others have removed, as nothing proves that it is the same."""
+    paths, change = CHANGES[name]
+    for reached, step in cases(change, servers, sample):
+        story = partial(seen, paths, change, [step], servers, reached, away, ("auto", "auto"))
+        results, before, back, healed = testing.run(story, seed=1).value
+        allowed = [anyio.run(expected, tmp_path / "model", paths, first, [step]) for first in ([], [change])]
+        assert (results, before) in allowed, (reached, step)
+        if results == [True] and (step.endswith("beside") or not step.startswith(("write", "heal"))):
+            for later in (back, healed):
+                assert before.items() <= later.items(), (reached, step)
+                if change == "rename d/S d/T":
+                    assert all(".conflict-" in path for path in later.keys() - before.keys()), (reached, step)
+
+
+@pytest.mark.parametrize("goes_first", [False, True])
+@pytest.mark.parametrize(("servers", "away"), [("ab", "a"), ("ab", "b"), ("abc", "a"), ("abc", "c")])
+@pytest.mark.parametrize("name", [name for name in CHANGES if "rename" in CHANGES[name][1]])
+def test_a_file_stays_where_it_was_written_while_a_server_was_away(name, servers, away, goes_first):
+    """`goes_first`: the server is away before the change, and the living client knows the directories by then."""
+    paths, change = CHANGES[name]
+
+    async def story(reached):
+        async with two_clients(servers) as (network, _, dying, vol):
+            await fill(vol, paths)
+            await anyio.sleep(10)
+            if goes_first:
+                await take_away(network, away)
+                await tree(vol)
+                await die_before_the_record(dying, network, change, reached)
+            else:
+                await die_in(dying, network, change, reached)
+                await take_away(network, away)
+            written = {path: path.encode() * 2 for path, data in (await tree(vol)).items() if data}
+            for path, data in written.items():
+                await vol.write_bytes(path, data)
+            network.mend()
+            await anyio.sleep(20)
+            assert (await vol.heal()).clean
+            assert written.items() <= (await tree(vol)).items(), reached
+
+    for reached in [each for each in servers if not (goes_first and each == away)]:
+        testing.run(partial(story, reached), seed=1)
+
+
+async def die_before_the_record(vol, network, change, reached):
+    """The client does not hear that the server has made the change, so it blames no other one."""
+    (client,) = [each for each in vol.graph.find(Client) if each.remote_host == reached]
+    send = client.rename
+    await die_in(vol, network, change, "", lambda each, *args: each is client and send(*args))
+
+
+@pytest.mark.parametrize("eager", ["auto", "off"])
+def test_the_status_tells_a_dead_client_from_one_at_work(eager):
+    async def story():
+        async with two_clients("ab", (eager, eager)) as (network, _, dying, vol):
+            await fill(vol, "d/S")
+            await anyio.sleep(10)
+            await dying.mkdir("/e/locked for a second")
+            verdicts = [(await vol.health()).verdict]
+            await anyio.sleep(10)
+            await die_in(dying, network, "rename d/S e/T", "b")
+            verdicts.append((await vol.health()).verdict)
+            await vol.heal()
+            return [*verdicts, (await vol.health()).verdict]
+
+    assert testing.run(story, seed=1).value == ["healthy", "degraded", "healthy"]
+
+
+@pytest.mark.parametrize(
+    ("change", "fop"), [("write_bytes d/S", "writev"), ("utime d/S", "setattr"), ("utime d", "setattr")]
+)
+def test_the_status_tells_a_dead_writer_from_one_at_work(change, fop):
+    async def story():
+        async with two_clients("ab") as (network, _, dying, vol):
+            await fill(vol, "d/S")
+            await anyio.sleep(10)
+            async with dying.open("/d/S", "r+b") as file:
+                await file.write(b"locked for a second")
+                verdicts = [(await vol.health()).verdict]
+            await anyio.sleep(10)
+            await die_in(dying, network, change, "b", fop=fop)
+            verdicts.append((await vol.health()).verdict)
+            await vol.heal()
+            return [*verdicts, (await vol.health()).verdict]
+
+    assert testing.run(story, seed=1).value == ["healthy", "degraded", "healthy"]
+
+
+def test_the_heal_tells_of_the_files_that_come_back():
+    async def story():
+        async with two_clients("abc") as (network, _, dying, vol):
+            await fill(vol, "d/S e/T")
+            await anyio.sleep(10)
+            await take_away(network, "c")
+            await die_before_the_record(dying, network, "rename d/S e/T", "a")
+            await vol.unlink("/e/T")
+            network.mend()
+            await anyio.sleep(20)
+            report = await vol.heal()
+            return await vol.listdir("/e"), {each.path for item in report.items for each in item.came_back}
+
+    assert testing.run(story, seed=1).value == (["T"], {b"S", b"T"})

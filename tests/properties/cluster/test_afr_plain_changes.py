@@ -1,0 +1,154 @@
+"""Changes of names where nothing is unusual take fewer steps. Whatever the copies answer, the result is the same."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+
+import volgraph
+from tests.support.cluster.bench import Bench, Gate, afr_of, healed, locks_left, mirror
+from volgraph.graph import ROOT_GFID, Call, Loc, fail
+from volgraph.graph.missed import STOOD_KEY
+from volgraph.translators import Afr, Memory, Posix
+from volgraph.translators.cluster.afr.changes import names
+from volgraph.translators.cluster.afr.changes.open_transaction import OpenTransaction
+
+pytestmark = pytest.mark.anyio
+
+CHANGES: dict[str, Callable[[Bench], Any]] = {
+    "create": lambda bench: bench.write("new", b""),
+    "mkdir": lambda bench: bench.mkdir("new"),
+    "unlink": lambda bench: bench.unlink("old"),
+    "rename": lambda bench: bench.rename("old", "new"),
+}
+FATES = ("does it", "is late", "is full", "goes")
+"""What a copy does with the change."""
+
+
+async def outcome(fop: str, fates: tuple[str, ...]) -> object:
+    """What the caller hears, what the copies have then, and what they have after a heal."""
+    async with mirror(len(fates), eager_entry_lock="on") as bench, anyio.create_task_group() as group:
+        await bench.write("old", b"old")
+        for switch, fate in zip(bench.switches, fates, strict=True):
+
+            def refuse(name: str, _: object, switch=switch, fate=fate) -> OSError | None:
+                if name == fop and fate == "goes":
+                    switch.turn(False)
+                    return fail(errno.ENOTCONN)
+                return fail(errno.ENOSPC) if name == fop and fate == "is full" else None
+
+            switch.refuse = refuse
+            if fate == "is late":
+                group.start_soon(opened_when_used, Gate(switch, fop))
+        try:
+            await CHANGES[fop](bench)
+            heard = 0
+        except OSError as error:
+            heard = error.errno
+        await afr_of(bench).rest()
+        then = [sorted(brick.image()) for brick in bench.bricks], bench.marks(), locks_left(bench)
+        for switch in bench.switches:
+            switch.refuse = lambda *_: None
+        bench.all_on()
+        await anyio.wait_all_tasks_blocked()
+        await healed(bench)
+        return heard, then, await bench.names()
+
+
+async def opened_when_used(gate: Gate) -> None:
+    await gate.arrival()
+    gate.open()
+
+
+@pytest.mark.parametrize("fop", CHANGES)
+@pytest.mark.parametrize("copies", [2, 3])
+async def test_each_answer_of_the_copies_ends_as_on_the_long_way(fop, copies, monkeypatch: pytest.MonkeyPatch) -> None:
+    winds: list[str] = []
+    wind = names.replies_at_once
+    monkeypatch.setattr(names, "replies_at_once", lambda *args: winds.append(args[1]) or wind(*args))
+    for fates in [(one, two, *["does it"] * (copies - 2)) for one in FATES for two in FATES]:
+        winds.clear()
+        short = await outcome(fop, fates)
+        assert fop in winds
+        with monkeypatch.context() as patch:
+            patch.setattr(OpenTransaction, "holds_good_copies", lambda _: False)
+            assert short == await outcome(fop, fates), fates
+
+
+async def test_the_caller_gets_no_answer_to_a_question_of_the_mirror() -> None:
+    async with mirror(eager_entry_lock="on") as bench:
+        await bench.write("old", b"old")
+        moved = await bench.top.rename(bench.call, await bench.loc("old"), await bench.loc("new"))
+        removed = await bench.top.unlink(bench.call, await bench.loc("new"))
+        assert STOOD_KEY not in {**(moved.xdata or {}), **(removed.xdata or {})}
+
+
+async def test_a_moved_file_is_told_by_a_copy_that_has_its_last_write() -> None:
+    async with mirror(eager_entry_lock="on", read_subvolume="b0") as bench:
+        await bench.write("old", b"old")
+        bench.switches[0].refuse = lambda fop, _: fail(errno.ENOSPC) if fop in ("writev", "ftruncate") else None
+        await bench.write("old", b"much longer")
+
+        moved = await bench.top.rename(bench.call, await bench.loc("old"), await bench.loc("new"))
+
+        assert moved.iatt.size == len(b"much longer")
+
+
+# --- a rename does not look at a name that its caller has found free --------------------------------------------------
+
+
+def over(folder: Path) -> Afr:
+    for name in "ab":
+        (folder / name).mkdir()
+    return Afr("mirror", [Posix(name, directory=str(folder / name)) for name in "ab"], self_heal_daemon=False)
+
+
+async def renamed(vol: volgraph.Volume, old: bytes, new: bytes) -> None:
+    """As a caller does that has seen nothing at the new name."""
+    top, place = vol.graph.top, Loc(parent=ROOT_GFID, name=old)
+    place.gfid = (await top.lookup(Call(), place)).iatt.gfid
+    await top.rename(Call(), place, Loc(parent=ROOT_GFID, name=new))
+
+
+@pytest.mark.parametrize("disk", "ab")
+async def test_a_file_that_a_person_has_just_put_at_the_new_name_is_kept(tmp_path: Path, disk: str) -> None:
+    async with volgraph.open(over(tmp_path)) as vol:
+        await vol.write_bytes("/old", b"of the volume")
+        (tmp_path / disk / "new").write_bytes(b"of a person")
+
+        await renamed(vol, b"old", b"new")
+
+        assert (await vol.heal()).clean
+        found = [await vol.read_bytes(name) for name in await vol.listdir("/")]
+        assert (await vol.read_bytes("/new"), sorted(found)) == (b"of the volume", [b"of a person", b"of the volume"])
+
+
+async def test_what_another_caller_has_made_there_is_replaced(tmp_path: Path) -> None:
+    async with volgraph.open(over(tmp_path)) as vol:
+        await vol.mkdir("/folder")
+        await vol.mkdir("/empty")
+        await vol.write_bytes("/old", b"moved")
+        await vol.write_bytes("/new", b"replaced")
+
+        await renamed(vol, b"old", b"new")
+        await renamed(vol, b"folder", b"empty")
+
+        assert await vol.pending() == volgraph.HealReport()
+    for disk in "ab":
+        assert sorted(os.listdir(tmp_path / disk)) == [".glusterfs", "empty", "new"]
+        assert (tmp_path / disk / "new").read_bytes() == b"moved"
+
+
+def test_a_brick_with_a_rename_of_its_own_is_asked_first() -> None:
+    class Own(Memory):
+        def rename(self, call: Call, old: Loc, new: Loc) -> Any:
+            return super().rename(call.with_xdata(None), old, new)
+
+    assert Afr("mirror", [Memory("a"), Memory("b")]).children_refuse_others
+    assert not Afr("mirror", [Memory("a"), Own("b")]).children_refuse_others

@@ -1,0 +1,229 @@
+"""A program changes a few files at random, while one copy comes and goes and is healed only in part. No person touches
+a disk. So the mirror shows what a single brick would show: no removed file comes back, and nothing is kept beside."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+from tempfile import mkdtemp
+from typing import Any
+
+import anyio
+import attrs
+import pytest
+
+from tests.support.cluster.bench import Switch
+from tests.support.cluster.by_path import Paths
+from volgraph.graph import Fd, Graph, Loc, NewAttributes
+from volgraph.testing.time.loop import run
+from volgraph.testing.time.seams import simulated
+from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.storage.memory import Memory
+from volgraph.translators.storage.posix import Posix
+
+NAMES = ("a", "b", "c", "d", "d/a", "d/b")
+CALLS = (
+    *("write", "write", "make_whole", "touch", "touch", "truncate", "chmod", "open", "close"),
+    *("write_open", "read_open", "read"),
+    *("unlink", "unlink", "rename", "rename", "link", "symlink", "mkdir", "rmdir"),
+)
+EVENTS = ("away", "away", "back", "back", "heal", "heal_one", "heal_one", "wait")
+REFUSALS = (errno.EIO, errno.ENOTCONN, errno.ESTALE, errno.EBADF)
+Step = tuple[str, str, str, int]
+
+
+def steps_of(seed: int, count: int = 60) -> list[Step]:
+    chance = Random(seed)
+    kinds = [chance.choice(EVENTS if chance.random() < 0.25 else CALLS) for _ in range(count)]
+    return [(kind, chance.choice(NAMES), chance.choice(NAMES), chance.randrange(1, 50)) for kind in kinds]
+
+
+@attrs.define
+class Program:
+    paths: Paths
+    fds: list[Fd] = attrs.field(factory=list)
+    is_in_doubt: bool = False
+
+    async def after_lookups(self, kind: str, path: str, other: str, number: int) -> bytes | int | None:
+        """The same as the kernel does it."""
+        self.is_in_doubt = False
+        for name in (path, other) if kind in ("rename", "link", "symlink") else (path,):
+            try:
+                if (await self.paths.find(name)).is_file and kind == "write":
+                    await self.paths.read(name)
+            except OSError as error:
+                if error.errno in REFUSALS:
+                    return error.errno
+        return await self.result_of(kind, path, other, number)
+
+    async def result_of(self, kind: str, path: str, other: str, number: int) -> bytes | int | None:
+        """What a call reads, or its errno. As the kernel does, it first refuses what makes no sense."""
+        paths, top, call = self.paths, self.paths.top, self.paths.call
+        try:
+            if kind in ("write_open", "read_open", "close") and self.fds:
+                fd = self.fds[number % len(self.fds)]
+                if kind == "read_open":
+                    return bytes((await top.readv(call, fd, 100, 0)).data)
+                if kind == "write_open":
+                    await top.writev(call, fd, b"open", number)
+                else:
+                    await top.flush(call, fd)
+                    top.release(self.fds.pop(self.fds.index(fd)))
+            elif kind in ("write", "make_whole"):
+                await getattr(paths, kind)(path, bytes([number]) * number)
+            elif kind == "touch":
+                times = NewAttributes(atime_ns=0, mtime_ns=number * 10**16)
+                await top.setattr(call, Loc((await paths.find(path)).gfid), times)
+            elif kind == "truncate" and (iatt := await paths.find(path)).is_file:
+                await top.truncate(call, Loc(iatt.gfid), number)
+            elif kind == "open" and (await paths.find(path)).is_file:
+                self.fds.append(await paths.open(path, os.O_RDWR))
+            elif kind == "read" and (await paths.find(path)).is_file:
+                return await paths.read(path)
+            elif kind == "chmod":
+                await paths.chmod(path, 0o700 + number)
+            elif kind == "link":
+                if not (await paths.find(path)).is_dir and other.rpartition("/")[2] not in await paths.entries(
+                    other[:-2]
+                ):
+                    await paths.link(path, other)
+            elif kind in ("rename", "symlink"):
+                await getattr(paths, kind)(path, other)
+            elif kind in ("unlink", "mkdir", "rmdir"):
+                await getattr(paths, kind)(path)
+        except OSError as error:
+            self.is_in_doubt = kind == "write" or getattr(error, "outcome_unknown", False)
+            return error.errno
+        return None
+
+
+async def play(steps: Sequence[Step], copies: int = 2, disks: Path | None = None, in_turn: bool = False) -> None:
+    """`in_turn`: any copy may go, as soon as the one before is back. Then a call may be refused for a while."""
+    bricks: list[Any] = [Memory(f"m{number}") for number in range(copies)]
+    if disks is not None:
+        bricks = [Posix(f"p{number}", directory=mkdtemp(dir=disks)) for number in range(copies)]
+    switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
+    afr, single, traveller = Afr("mirror", switches, self_heal_daemon=False), Memory("single"), switches[-1]
+    async with Graph(afr, simulated(1)) as graph, Graph(single, simulated(2)) as plain:
+        mirrored, model = Program(Paths(graph, afr)), Program(Paths(plain, single))
+        for step in steps:
+            kind, path, _, number = step
+            if kind in ("away", "back") and traveller.on != (kind == "back"):
+                traveller = switches[number % copies] if in_turn and traveller.on else traveller
+                traveller.turn(kind == "back")
+                await afr.known.quiet()
+            elif kind == "heal":
+                await afr.heal()
+            elif kind == "heal_one":
+                with suppress(OSError):
+                    await afr.heal(
+                        (await mirrored.paths.find(path)).gfid
+                        if number % 2
+                        else (await mirrored.paths.loc(path)).parent
+                    )
+            elif kind == "wait":
+                await anyio.sleep(5)
+            elif kind in CALLS:
+                found = await mirrored.result_of(*step) if not in_turn else await mirrored.after_lookups(*step)
+                if in_turn and found in REFUSALS:
+                    if mirrored.is_in_doubt:
+                        return  # a part of it may have happened
+                    continue
+                expected = await model.result_of(*step)
+                assert found == expected, (step, found, expected)
+        for fd in mirrored.fds:
+            afr.release(fd)
+        if not traveller.on:
+            traveller.turn(True)
+        report = await afr.heal()
+        shown, expected_tree = await mirrored.paths.tree(), await model.paths.tree()
+        assert shown == expected_tree, (sorted(shown), sorted(expected_tree))
+        assert report.clean, report
+        assert disks or all(brick.image() == bricks[0].image() for brick in bricks)
+
+
+def steps_in(text: str) -> list[Step]:
+    """As in "write a; link a b; away 1". Without a number at its end, a step gets its own."""
+    steps = []
+    for number, step in enumerate(text.split(";"), 1):
+        words = step.split()
+        given = int(words.pop()) if words[-1].isdigit() else number
+        kind, path, other, *_ = *words, "a", "a"
+        steps.append((kind, path, other, given))
+    return steps
+
+
+@pytest.mark.parametrize("on", ["memory", "disks"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "write a; away; touch a; unlink a",
+        "symlink b a; away; touch a; unlink a",
+        "write a; away; touch a; back; write a; away; write a",
+        "write a; open a; away; unlink a; back; write_open; read_open",
+        "write a; open a; away; write_open; write b; rename b a; back; read_open",
+        "write a; link a b; away; unlink b; back; rename a b",
+        "write a; mkdir d; open a; away; link a d/b; write d/b; back; unlink a; heal; read_open; write_open",
+        "make_whole d; make_whole a; away; rename d b; back; truncate b; rename a b",
+        "make_whole b; link b c; rename b a; away; unlink c; back; touch a; unlink a",
+        "make_whole d; link d b; open b; away; unlink d; back; write_open; unlink b",
+        "write c; mkdir d; away; touch c; rename c d/b; back; heal_one d 7; rename d/b a; unlink a",
+        "write b; link b d; away; write b; unlink d; back; heal_one b 25; unlink b",
+    ],
+)
+def test_histories_in_which_the_copy_still_has_what_the_others_have_lost(text: str, on: str, tmp_path: Path) -> None:
+    run(lambda: play(steps_in(text), disks=tmp_path if on == "disks" else None), 1)
+
+
+@pytest.mark.parametrize("on", ["memory", "disks"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        # The copy that tells what was removed has old contents.
+        "make_whole b; away 0; truncate b; back; away 2; unlink b",
+        "write a; away 0; make_whole b; back; away 2; touch a; back; away 1; rename b a",
+        "away 1; symlink d b; back; wait; away 0; write b; heal_one d 34; rename b d; rename d c; unlink c",
+        "write a; away 0; touch a; back; away 1; write a; heal; rename a b; back; write b; unlink b",
+        # A witness was away during a heal, and has an old record.
+        "away 2; make_whole c; back; away 1; heal_one c 21; back; away 2; unlink c",
+        "away 1; write c; back; away 0; heal_one a 10; back; write c",
+        "write c; away 1; write c; back; away 0; heal; back; away 1; write c",
+        "away 1; mkdir c; back; rename c d; away 0; rename d b; heal; back; away 2; make_whole c",
+        "away 1; write d; back; write a; unlink d; rename a b; truncate b; away 0; unlink b; back; away 1; heal",
+        # Each of the two copies that are up has missed names.
+        "away 1; write b; back; write d; away 0; unlink d; back; away 2; rename d/a d/b",
+        "away 1; symlink d a; back; away 0; unlink a; back; away 2; make_whole a",
+        "write a; away 0; rename a c; back; away 2; symlink a b; back; away 1; unlink b",
+        "symlink c b; away 0; make_whole d; back; away 2; rename b c; back; away 1; symlink d/b b",
+        "away 1; mkdir c; back; away 0; rename c b; back; away 2; unlink b",
+        "write d; away 1; symlink b a; unlink d; back; away 0; heal_one c 36; rename a d; back; away 2; symlink b d/b",
+        # What a lookup has hidden is removed before the heal.
+        "make_whole d; away 2; write c; back; away 0; rename d c; write d; back; touch d/a; unlink c",
+        # A removed file is open.
+        "write c; write d; open c; away 1; write_open; rename d c; back; away 2; read_open",
+        "mkdir d; make_whole d/a; away 1; rename d/a d/b; back; symlink d b; open d/b; rename b d/b; write_open",
+    ],
+)
+def test_three_copies_of_which_one_after_the_other_is_away(text: str, on: str, tmp_path: Path) -> None:
+    run(lambda: play(steps_in(text), 3, tmp_path if on == "disks" else None, in_turn=True), 1)
+
+
+def test_the_same_at_random() -> None:
+    for seed in range(20):
+        run(lambda seed=seed: play(steps_of(seed, 100), 3, in_turn=True), seed)  # type: ignore[misc]
+
+
+def test_the_mirror_shows_what_a_single_brick_shows() -> None:
+    for seed in range(30):
+        run(lambda seed=seed: play(steps_of(seed)), seed)  # type: ignore[misc]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("copies", [2, 3])
+def test_the_same_for_many_seeds(copies: int) -> None:
+    for seed in range(30, 1500):
+        run(lambda seed=seed: play(steps_of(seed, 120), copies), seed)  # type: ignore[misc]

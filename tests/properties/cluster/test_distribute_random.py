@@ -1,0 +1,132 @@
+"""Whatever is done to names in whatever order: a distribute shows what a single brick shows, and leaves its disks in
+order. And whatever one child refuses or one client leaves in the middle, a change has happened or has not."""
+
+import pickle
+import re
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from tests.support.cluster.by_path import Paths
+from tests.support.cluster.distribute_bench import Bench, breaches, distributed, step
+from tests.support.cluster.unify_bench import Plan, error_of
+from volgraph.graph import Graph
+from volgraph.translators import Distribute, Memory, Posix
+from volgraph.translators.storage.memory import MemoryStore
+
+pytestmark = pytest.mark.anyio
+
+STEPS = 150
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_names_change_as_on_one_brick(seed: int) -> None:
+    ours, theirs = Random(seed), Random(seed)
+    async with distributed() as bench, Graph(Memory("one")) as single:
+        plain = Paths(single, single.top)
+        for number in range(STEPS):
+            assert await step(ours, bench, number) == await step(theirs, plain, number), number
+            assert not breaches(bench.disks), number
+        assert await bench.tree() == await plain.tree()
+
+
+CHANGES: dict[str, Callable[[Bench, dict[str, str]], Awaitable[object]]] = {
+    "create": lambda bench, names: bench.create(names["new0"]),
+    "mkdir": lambda bench, names: bench.mkdir("new"),
+    "symlink": lambda bench, names: bench.symlink("t", names["new0"]),
+    "link": lambda bench, names: bench.link(names["on0"], names["new2"]),
+    "unlink": lambda bench, names: bench.unlink(names["on0"]),
+    "unlink behind a link": lambda bench, names: bench.unlink(names["moved"]),
+    "rmdir": lambda bench, names: bench.rmdir("empty"),
+    "rename on one child": lambda bench, names: bench.rename(names["on0"], names["new0"]),
+    "rename to another": lambda bench, names: bench.rename(names["on0"], names["new2"]),
+    "rename over another": lambda bench, names: bench.rename(names["on0"], names["on1"]),
+    "rename behind a link": lambda bench, names: bench.rename(names["moved"], names["new2"]),
+    "rename back": lambda bench, names: bench.rename(names["moved"], names["new0"]),
+    "rename over a moved one": lambda bench, names: bench.rename(names["on1"], names["moved"]),
+    "rename of a directory": lambda bench, names: bench.rename("d", "new"),
+    "rename of a directory over another": lambda bench, names: bench.rename("d", "empty"),
+    "chmod of a directory": lambda bench, names: bench.chmod("d", 0o700),
+}
+
+
+async def filled(bench: Bench) -> dict[str, str]:
+    """Names by what is special of them."""
+    on0, on1, on2 = [await bench.names_for(child) for child in range(3)]
+    names = {"on0": next(on0), "on1": next(on1), "moved": next(on1), "new0": next(on0), "new2": next(on2)}
+    for directory in ("d", "empty"):
+        await bench.mkdir(directory)
+    came = next(on0)
+    for name in (names["on0"], names["on1"], came, "d/f"):
+        await bench.write(name, name.encode())
+    await bench.rename(came, names["moved"])
+    return names
+
+
+def harmful(found: list[str]) -> list[str]:
+    """A link file that leads nowhere is in nobody's way. Nor is a file that was replaced, and whose child did not
+    remove it: the one on the child that the name is hashed to counts."""
+    return [line for line in found if not re.search(r"a file on \[(|\d, \d)\], with link files on", line)]
+
+
+FATES = ["refuse", "lose", "die"]
+
+
+@pytest.mark.parametrize("fate", FATES)
+@pytest.mark.parametrize("what", CHANGES)
+async def test_a_change_that_fails_in_the_middle_has_happened_or_not(what: str, fate: str) -> None:
+    """Every third fop fails, each fate beginning with another one: all of them take too long."""
+    at, problems = FATES.index(fate), []
+    disks = [MemoryStore() for _ in range(3)]
+    async with distributed(disks=disks) as bench:
+        names = await filled(bench)
+        old = await bench.tree()
+    prepared = pickle.dumps(disks)
+    while True:
+        disks = pickle.loads(prepared)
+        async with distributed(disks=disks, plan=(plan := Plan(at, fate, armed=False))) as bench:
+            await bench.tree()
+            plan.armed = True
+            error = await error_of(CHANGES[what](bench, names))
+            plan.armed = False
+            reached = len(plan.seen) > at
+        async with distributed(disks=disks) as bench:
+            new = await bench.tree()
+            await bench.tree()
+        if not reached:
+            assert error is None
+            expected = new
+            break
+        problems.append((at, plan.seen[at], error, new, harmful(breaches(disks))))
+        at += len(FATES)
+    for at, fop, error, new, wrong in problems:
+        assert is_between(old, new, expected), (at, fop, error)
+        assert error is not None or new == expected, (at, fop)
+        assert not wrong, (at, fop, error)
+
+
+def is_between(old: dict[str, object], new: dict[str, object], expected: dict[str, object]) -> bool:
+    """For a moment a file that is renamed has both names, and an empty directory that is replaced is gone."""
+    both = old.items() | expected.items()
+    lost = {path for path, text in (old.items() & expected.items()) - new.items() if text is not None}
+    files = {text for text in old.values() if text is not None} & set(expected.values())
+    return new.items() <= both and not lost and files <= set(new.values())
+
+
+async def test_directories_on_a_disk_are_taken_up_again(tmp_path: Path) -> None:
+    """storage/posix in place of the bricks in memory, and a new client in the middle."""
+    folders = [tmp_path / f"b{number}" for number in range(3)]
+    for folder in folders:
+        folder.mkdir()
+    ours, theirs = Random(1), Random(1)
+    async with Graph(Memory("one")) as single:
+        plain = Paths(single, single.top)
+        for _ in range(2):
+            bricks = [Posix(folder.name, directory=str(folder)) for folder in folders]
+            async with Graph(Distribute("dht", bricks)) as graph:
+                spread = Paths(graph, graph.top)
+                for number in range(80):
+                    assert await step(ours, spread, number) == await step(theirs, plain, number), number
+                assert await spread.tree() == await plain.tree()

@@ -1,0 +1,148 @@
+"""Two clients change the same names of the same bricks at the same time. Each brick answers late, and in any order."""
+
+import errno
+from collections.abc import Awaitable, Callable
+from random import Random
+from typing import ClassVar
+
+import anyio
+import anyio.lowlevel
+import attrs
+import pytest
+
+from tests.support.cluster.by_path import Paths
+from tests.support.cluster.distribute_bench import breaches, step
+from tests.support.cluster.unify_bench import Gate, error_of
+from volgraph.graph import Call, Graph, Loc, Removed, Translator
+from volgraph.translators import Distribute, Memory
+from volgraph.translators.cluster.distribute.names import child_for_new
+from volgraph.translators.storage.memory import MemoryStore
+
+pytestmark = pytest.mark.anyio
+
+STEPS = 60
+FEW = ["a", "b", "c", "d", "e", "d/a", "d/b", "e/a"]
+"""So few names that the clients meet all the time."""
+EXPECTED = {
+    *(errno.ENOENT, errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR, errno.EISDIR, errno.EINVAL, errno.ESTALE),
+    *(errno.EPERM, errno.EBUSY, errno.ELOOP),
+}
+
+
+@attrs.define(eq=False)
+class Clients(Translator):
+    """Holds the graphs of several clients together."""
+
+    children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
+
+
+@pytest.mark.both_loops
+@pytest.mark.parametrize("seed", range(20))
+async def test_the_bricks_stay_in_order(seed: int) -> None:
+    disks = [MemoryStore() for _ in range(3)]
+    gates = [Gate(f"c{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(disks)]
+    clients = [Distribute(f"client{number}", gates) for number in range(2)]
+    async with Graph(Clients("both", clients)) as graph:
+        sides = [Paths(graph, client, call=Call(client="test", lk_owner=client.name.encode())) for client in clients]
+        for path in ("d", "e"):
+            await sides[0].mkdir(path)
+        for number, gate in enumerate(gates):
+            gate.dither = Random(seed * 10 + number)
+
+        async def work(paths: Paths, chance: Random) -> None:
+            for number in range(STEPS):
+                failed = await step(chance, paths, number, FEW)
+                assert failed is None or failed in EXPECTED, errno.errorcode[failed or 0]
+
+        with anyio.fail_after(60):
+            async with anyio.create_task_group() as tasks:
+                for number, paths in enumerate(sides):
+                    tasks.start_soon(work, paths, Random(seed * 100 + number))
+        for gate in gates:
+            gate.dither = None
+        first = await sides[0].tree()
+        assert await sides[1].tree() == first
+        assert await sides[0].tree() == first
+        lost_links = "a file on [], with link files on"  # they are in nobody's way
+        assert not [line for line in breaches(disks) if lost_links not in line]
+
+
+@pytest.mark.both_loops
+@pytest.mark.parametrize("seed", range(8))
+async def test_who_removes_a_name_removes_one_file(seed: int) -> None:
+    """Never also the one that another client has made there since. Some have a link file at the name: they are hard
+    links of files of all children."""
+    disks = [MemoryStore() for _ in range(3)]
+    gates = [Gate(f"c{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(disks)]
+    clients = [Distribute(f"client{number}", gates) for number in range(3)]
+    async with Graph(Clients("all", clients)) as graph:
+        sides = [Paths(graph, client, call=Call(client="test", lk_owner=client.name.encode())) for client in clients]
+        for number in range(6):
+            await sides[0].write(f"source{number}", b"")
+        for number, gate in enumerate(gates):
+            gate.dither = Random(seed * 10 + number)
+        there = 0
+
+        async def work(paths: Paths, chance: Random) -> None:
+            nonlocal there
+            for _ in range(40):
+                source = f"source{chance.randrange(6)}"
+                change, by = chance.choice(
+                    [
+                        (lambda: paths.unlink("name"), -1),
+                        (lambda: paths.unlink("name"), -1),
+                        (lambda: paths.create("name"), 1),
+                        (lambda source=source: paths.link(source, "name"), 1),
+                    ]
+                )
+                if await error_of(change()) is None:
+                    there += by
+
+        async with anyio.create_task_group() as tasks:
+            for number, paths in enumerate(sides):
+                tasks.start_soon(work, paths, Random(seed * 100 + number))
+        for gate in gates:
+            gate.dither = None
+        assert there <= ("name" in await sides[0].entries())
+
+
+@attrs.define(eq=False)
+class SlowToRemove(Gate):
+    """Another client gets far while this child removes something."""
+
+    meanwhile: Callable[[], Awaitable[object]] | None = None
+
+    async def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Removed:
+        if self.meanwhile is None:
+            return await self.child.unlink(call, loc, xflags)
+        meanwhile, self.meanwhile = self.meanwhile, None
+        self.tasks.start(meanwhile())
+        for _ in range(1000):
+            await anyio.lowlevel.checkpoint()
+        return await self.child.unlink(call, loc, xflags)
+
+
+@pytest.mark.both_loops
+async def test_a_file_that_is_made_while_the_old_one_is_removed_stays() -> None:
+    """The link file of the old one goes last."""
+    gates = [SlowToRemove(f"c{number}", (Memory(f"m{number}"),)) for number in range(3)]
+    clients = [Distribute(f"client{number}", gates) for number in range(2)]
+    async with Graph(Clients("both", clients)) as graph:
+        one, other = [Paths(graph, client) for client in clients]
+        for name in "abcdef":
+            await one.write("old", b"old")
+            await one.rename("old", name)
+            made = anyio.Event()
+
+            async def make(name: str = name, made: anyio.Event = made) -> None:
+                await other.write(name, b"new")
+                made.set()
+
+            hashed = await child_for_new(clients[0].dht, await one.loc(name))
+            if hashed is await child_for_new(clients[0].dht, await one.loc("old")):
+                continue
+            assert isinstance(hashed, SlowToRemove)
+            hashed.meanwhile = make
+            await one.unlink(name)
+            await made.wait()
+            assert await one.read(name) == b"new"

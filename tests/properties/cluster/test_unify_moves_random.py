@@ -1,0 +1,139 @@
+"""A program works on random files while a mover carries these from disk to disk. A dictionary says what is right."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from random import Random
+
+import anyio
+import attrs
+import pytest
+
+from tests.support.cluster.unify_bench import Bench, Disks, breaches, clients, unified
+from volgraph.graph import Fd, Loc
+from volgraph.testing.time.loop import run
+from volgraph.testing.time.seams import SimClock, simulated
+
+STEPS = 60
+FOLDERS = ("", "x/", "y/")
+NAMES = "abcdefg"
+
+
+@attrs.define(eq=False)
+class Content:
+    """The bytes of one file, whatever its names are."""
+
+    data: bytes
+
+
+@attrs.define
+class Program:
+    """Changes files one after the other, and knows what they must hold."""
+
+    bench: Bench
+    chance: Random
+    files: dict[str, Content] = attrs.field(factory=dict)
+    fds: dict[Fd, Content] = attrs.field(factory=dict)
+
+    async def work(self) -> None:
+        for folder in FOLDERS[1:]:
+            await self.bench.mkdir(folder[:-1])
+        for _ in range(STEPS):
+            path = self.chance.choice(FOLDERS) + self.chance.choice(NAMES)
+            old = self.chance.choice(sorted(self.files)) if self.files else path
+            act = self.chance.choice(ACTS) if self.files else Program.write
+            await act(self, old, path)
+
+    async def write(self, old: str, path: str) -> None:
+        data = self.chance.randbytes(self.chance.randrange(3000))
+        await self.bench.write(path, data)
+        self.files.setdefault(path, Content(b"")).data = data
+
+    async def rename(self, old: str, path: str) -> None:
+        await self.bench.rename(old, path)
+        if self.files.get(path) is not self.files[old]:
+            self.files[path] = self.files.pop(old)
+
+    async def link(self, old: str, path: str) -> None:
+        if path not in self.files:
+            await self.bench.link(old, path)
+            self.files[path] = self.files[old]
+
+    async def unlink(self, old: str, path: str) -> None:
+        await self.bench.unlink(old)
+        del self.files[old]
+
+    async def read(self, old: str, path: str) -> None:
+        assert await self.bench.read(old) == self.files[old].data
+
+    async def cut(self, old: str, path: str) -> None:
+        size = self.chance.randrange(100)
+        await self.bench.top.truncate(self.bench.call, Loc((await self.bench.find(old)).gfid), size)
+        self.files[old].data = self.files[old].data[:size].ljust(size, b"\0")
+
+    async def open(self, old: str, path: str) -> None:
+        self.fds[await self.bench.open(old)] = self.files[old]
+
+    async def write_open_file(self, old: str, path: str) -> None:
+        """Also one that has lost its last name."""
+        if self.fds:
+            fd = self.chance.choice(list(self.fds))
+            content = self.fds[fd]
+            await self.bench.top.writev(self.bench.call, fd, b"new", 0)
+            content.data = b"new" + content.data[3:]
+            assert bytes((await self.bench.top.readv(self.bench.call, fd, 5000, 0)).data) == content.data
+
+
+ACTS: list[Callable[[Program, str, str], Awaitable[None]]] = [
+    *(Program.write, Program.write, Program.rename, Program.link, Program.unlink, Program.read, Program.cut),
+    *(Program.open, Program.write_open_file, Program.write_open_file),
+]
+
+
+class Ticking(SimClock):
+    """Each change has a time of its own, as on a disk. A drain sees by that whether a file was renamed past it."""
+
+    ticks = 0
+
+    def time_ns(self) -> int:
+        self.ticks += 1
+        return super().time_ns() + self.ticks
+
+
+async def play(seed: int) -> int:
+    """Returns how many files have moved."""
+    disks, moved = Disks.blank(3), 0
+    async with clients(2, seed, disks, attrs.evolve(simulated(seed), clock=Ticking())) as (user, mover):
+        program, over = Program(user, Random(seed)), anyio.Event()
+
+        async def work() -> None:
+            await program.work()
+            over.set()
+
+        async with anyio.create_task_group() as group:
+            group.start_soon(work)
+            while not over.is_set():
+                for number, store in enumerate(disks.children):
+                    drained = await mover.top.drain(f"c{number}")
+                    left = [path for path, item in store.image().items() if item.kind != "directory"]
+                    assert drained.left or not left, "a drained disk can be taken out"
+                    moved += drained.files
+                    await mover.top.undo_drain(f"c{number}")
+        seen = {path: data for path, data in (await mover.tree()).items() if isinstance(data, bytes)}
+        assert seen == {path: content.data for path, content in program.files.items()}
+        for fd in program.fds:
+            user.top.release(fd)
+    async with unified(disks=disks) as bench:  # the next start pays the debts
+        await bench.settled()
+    assert breaches(disks) == []
+    return moved
+
+
+def test_files_move_under_a_program_that_changes_them_and_their_names() -> None:
+    assert sum(run(lambda seed=seed: play(seed), seed).value for seed in range(5)) > 30  # type: ignore[misc]
+
+
+@pytest.mark.soak
+def test_the_same_for_many_seeds() -> None:
+    for seed in range(5, 1000):
+        run(lambda seed=seed: play(seed), seed)  # type: ignore[misc]

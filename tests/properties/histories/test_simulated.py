@@ -1,0 +1,70 @@
+"""Random histories against simulated servers. A failure prints a short plan that reproduces it."""
+
+import random
+from collections import Counter
+
+import pytest
+
+from tests.support.histories.model import Mismatch, Op
+from tests.support.histories.plans import Freeze, Heal, Kill, Restart, draw_plan
+from tests.support.histories.simulated import run_simulated, shrink
+from tests.support.histories.stacks import STACKS
+from volgraph.translators.cluster.afr import on_record
+
+
+def check(stack: str, seed: int, rounds: int) -> Counter[str]:
+    tree = STACKS[stack]
+    plan = draw_plan(seed, tree, rounds)
+    try:
+        return run_simulated(tree, plan, seed)
+    except Mismatch as error:
+        error.add_note(f"to reproduce: run_simulated(STACKS[{stack!r}], {shrink(tree, plan, seed)}, {seed})")
+        raise
+
+
+@pytest.mark.parametrize(
+    ("stack", "rounds", "seed"),
+    [
+        *((stack, 4, seed) for stack in ("two", "three") for seed in range(2)),
+        *(("tiered", 2, seed) for seed in range(2)),
+        ("depth-3", 1, 1),
+        ("depth-4", 1, 0),
+    ],
+)
+def test_history_matches_the_model(stack: str, rounds: int, seed: int) -> None:
+    counts = check(stack, seed, rounds)
+
+    assert counts["kill"] + counts["freeze"] >= rounds
+    assert counts["failed"] <= counts["operation"] / 4
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("stack", STACKS)
+def test_many_histories_match_the_model(stack: str) -> None:
+    for _ in range(400 // len(STACKS[stack].servers())):
+        check(stack, random.randrange(10**6), rounds=4)
+
+
+def test_a_second_fault_in_one_mirror_is_skipped_until_it_is_healed() -> None:
+    plan = [Kill("a"), Op("mkdir", "/d"), Restart("a"), Freeze("b", 1), Heal(), Kill("b"), Heal()]
+
+    assert run_simulated(STACKS["two"], plan, seed=0) == {"operation": 1, "kill": 2, "heal": 2}
+
+
+def test_histories_detect_a_heal_that_ignores_stamps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(on_record, "stamp_rules_out_edit", lambda *_: False)
+    tree = STACKS["two"]
+
+    with pytest.raises(Mismatch, match="conflict-") as caught:
+        run_simulated(tree, draw_plan(7, tree, rounds=3), seed=7)
+
+    assert "seed 7, afr n(a, b)" in caught.value.__notes__[0]
+    assert "Freeze(server='a'" in caught.value.__notes__[0]
+
+
+def test_a_failure_is_shrunk_to_the_steps_that_cause_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(on_record, "stamp_rules_out_edit", lambda *_: False)
+    write = Op("pwrite", "log", size=5, tag=1)
+    needed = [Op("open", "/f", "log"), write, Freeze("a", 4.5), write, Op("unlink", "/f")]
+
+    assert shrink(STACKS["two"], [Op("mkdir", "/d"), *needed, Op("listdir", "/")], seed=1) == [*needed, Heal()]

@@ -1,0 +1,121 @@
+"""Clients read names while other clients replace, remove and make them again, over two served bricks that stay up. No
+copy is ever wrong. So each reader gets one of the states that existed, and no error but that of a name that is gone."""
+
+import os
+import random
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, suppress
+
+import anyio
+import attrs
+import pytest
+
+import volgraph
+from tests.support.protocol.simulated import PORT, serving
+from tests.turns import by_turns
+from volgraph import Volume
+from volgraph.testing.time.loop import BACKENDS, run
+from volgraph.testing.time.network import SimNetwork
+from volgraph.testing.time.seams import simulated
+from volgraph.translators import Afr, Client, Memory
+
+CHANGES = 8
+PAUSE_MAX = 0.3
+"""Seconds. A round to the bricks takes about a tenth of it."""
+
+
+@attrs.define
+class Writer:
+    """Changes names of `/folder`. `versions` are the contents that all writers have given a file or symlink."""
+
+    volume: Volume
+    number: int
+    rng: random.Random
+    versions: set[bytes]
+
+    def new_version(self) -> bytes:
+        version = b"%d.%d" % (self.number, len(self.versions))
+        self.versions.add(version)
+        return version
+
+    async def pause(self) -> None:
+        await anyio.sleep(self.rng.random() * PAUSE_MAX)
+
+    async def replace_file(self) -> None:
+        """`kept` is always there."""
+        new = f"/folder/new-{self.number}"
+        for _ in range(CHANGES):
+            await self.volume.write_bytes(new, self.new_version())
+            await self.pause()
+            await self.volume.rename(new, "/folder/kept")
+
+    async def make_symlink_again(self) -> None:
+        for _ in range(CHANGES):
+            await self.pause()
+            with suppress(FileNotFoundError):
+                await self.volume.unlink("/folder/symlink")
+            with suppress(FileExistsError):
+                await self.volume.symlink(self.new_version(), "/folder/symlink")
+
+    async def make_folder_again(self) -> None:
+        for _ in range(CHANGES):
+            await self.pause()
+            with suppress(FileNotFoundError):
+                await self.volume.rmdir("/folder/empty")
+            with suppress(FileExistsError):
+                await self.volume.mkdir("/folder/empty")
+
+
+async def read_all(volume: Volume, versions: set[bytes]) -> None:
+    for _ in range(CHANGES):
+        assert await volume.read_bytes("/folder/kept") in versions
+        assert (await volume.stat("/folder/kept")).st_size > 0
+        assert "kept" in await volume.listdir("/folder")
+        with suppress(FileNotFoundError):
+            assert os.fsencode(await volume.readlink("/folder/symlink")) in versions
+        with suppress(FileNotFoundError):
+            assert await volume.listdir("/folder/empty") == []
+
+
+async def change_and_read(volumes: Sequence[Volume], seed: int) -> None:
+    versions = {b"first"}
+    await volumes[0].mkdir("/folder")
+    await volumes[0].write_bytes("/folder/kept", b"first")
+    async with anyio.create_task_group() as tasks:
+        for number, volume in enumerate(volumes[:2]):
+            writer = Writer(volume, number, random.Random(f"{seed}/{number}"), versions)
+            for work in (writer.replace_file, writer.make_symlink_again, writer.make_folder_again):
+                tasks.start_soon(work)
+        for volume in volumes:
+            tasks.start_soon(read_all, volume, versions)
+
+
+@pytest.mark.parametrize(("seed", "backend"), by_turns(range(4), BACKENDS))
+def test_a_reader_gets_a_state_that_existed_while_other_clients_change_the_names(backend: str, seed: int) -> None:
+    async def main() -> None:
+        network = SimNetwork(seed, delay=(0.0001, 0.02))
+        bricks = [Memory("a"), Memory("b")]
+        async with AsyncExitStack() as stack:
+            for brick in bricks:
+                server = serving(network, brick, seed)
+                server.seams = simulated(seed, brick.name, network)
+                await stack.enter_async_context(server)
+            volumes = []
+            for host in ("one", "two", "three"):
+                copies = [
+                    Client(brick.name, remote_host=brick.name, remote_port=PORT, remote_subvolume=brick.name)
+                    for brick in bricks
+                ]
+                mirror = Afr("mirror", copies, self_heal_daemon=False)
+                volumes.append(
+                    await stack.enter_async_context(volgraph.open(mirror, seams=simulated(seed, host, network)))
+                )
+            with anyio.fail_after(600):  # virtual seconds
+                await change_and_read(volumes, seed)
+            for volume in volumes:
+                await volume.graph.top.rest()
+            assert [dict(brick.store.marks()) for brick in bricks] == [{}, {}]
+            assert bricks[0].store.image() == bricks[1].store.image()
+            assert [brick.locks.held for brick in bricks] == [0, 0]
+
+    run(main, seed, backend)

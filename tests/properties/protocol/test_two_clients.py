@@ -1,0 +1,78 @@
+"""Two clients change the same names over two served bricks, in virtual time. Both bricks stay up all the time, so no
+copy has missed anything: none may be blamed, and the copies are alike without a heal."""
+
+import errno
+import random
+from contextlib import AsyncExitStack
+
+import anyio
+import pytest
+
+import volgraph
+from tests.support.protocol.simulated import PORT, both_backends, serving
+from volgraph import Volume
+from volgraph.testing.time.loop import run
+from volgraph.testing.time.network import SimNetwork
+from volgraph.testing.time.seams import simulated
+from volgraph.translators import Afr, Client, Memory
+
+NAMES = ("/folder/a", "/folder/b", "/folder/c", "/folder/c/d")
+TASKS = 3
+CHANGES = 20
+EXPECTED = frozenset((errno.ENOENT, errno.EEXIST, errno.ENOTDIR, errno.EISDIR, errno.ENOTEMPTY, errno.EINVAL))
+"""What a client may meet because the other one was faster. EINVAL: a folder cannot be moved into itself."""
+
+
+async def change_names(volume: Volume, rng: random.Random) -> None:
+    for _ in range(CHANGES):
+        name, other = rng.choice(NAMES), rng.choice(NAMES)
+        try:
+            match rng.randrange(6):
+                case 0:
+                    await volume.write_bytes(name, rng.randbytes(8))
+                case 1:
+                    await volume.mkdir(name)
+                case 2 | 3:
+                    await volume.rename(name, other)
+                case 4:
+                    await volume.unlink(name)
+                case _:
+                    await volume.rmdir(name)
+        except OSError as error:
+            if error.errno not in EXPECTED:
+                raise
+
+
+@both_backends
+@pytest.mark.parametrize("seed", [1, 6, 7])
+def test_no_copy_is_blamed_when_two_clients_change_the_same_names(backend: str, seed: int) -> None:
+    async def main() -> None:
+        network = SimNetwork(seed, delay=(0.0001, 0.02))
+        bricks = [Memory("a"), Memory("b")]
+        async with AsyncExitStack() as stack:
+            for brick in bricks:
+                server = serving(network, brick, seed)
+                server.seams = simulated(seed, brick.name, network)
+                await stack.enter_async_context(server)
+            volumes = []
+            for host in ("one", "two"):
+                copies = [
+                    Client(brick.name, remote_host=brick.name, remote_port=PORT, remote_subvolume=brick.name)
+                    for brick in bricks
+                ]
+                mirror = Afr("mirror", copies, self_heal_daemon=False)
+                volumes.append(
+                    await stack.enter_async_context(volgraph.open(mirror, seams=simulated(seed, host, network)))
+                )
+            await volumes[0].mkdir("/folder")
+            async with anyio.create_task_group() as tasks:
+                for number, volume in enumerate(volumes):
+                    for task in range(TASKS):
+                        tasks.start_soon(change_names, volume, random.Random(f"{seed}/{number}/{task}"))
+            for volume in volumes:
+                await volume.graph.top.rest()
+            assert [dict(brick.store.marks()) for brick in bricks] == [{}, {}]
+            assert bricks[0].store.image() == bricks[1].store.image()
+            assert [brick.locks.held for brick in bricks] == [0, 0]
+
+    run(main, seed, backend)

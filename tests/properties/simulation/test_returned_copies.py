@@ -1,0 +1,18 @@
+"""A copy that missed bytes takes part in the next change, and the connection to the good one ends before that."""
+
+from __future__ import annotations
+
+import errno
+
+import pytest
+
+from tests.proofs.operations_attributes import FSETATTR_WITH_SIZE
+from tests.support.simulation.sweeps import late, nothing_broken
+from volgraph.testing import OK, REPLY_LOST, REQUEST_LOST, Fate, failing
+from volgraph.testing.sweeping.fated import Phase
+
+
+@pytest.mark.parametrize("fate", [REQUEST_LOST, REPLY_LOST, failing(errno.EIO)], ids=str)
+def test_a_child_that_failed_a_phase_takes_no_further_part(fate: Fate) -> None:
+    fates = {Phase.OP: (OK, REQUEST_LOST), Phase.PRE_OP: (OK, fate)}
+    nothing_broken(late(FSETATTR_WITH_SIZE, 2, "auto", fates=fates, faults_max=2))

@@ -1,0 +1,122 @@
+"""A mirror of two folders, and programs that have it open in processes of their own."""
+
+import io
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from pathlib import Path
+from unittest import mock
+
+from volgraph.command import main
+
+SPEC = """
+volume a
+  type storage/posix
+  option directory a
+end-volume
+volume b
+  type storage/posix
+  option directory b
+end-volume
+volume mirror
+  type cluster/afr
+  subvolumes a b
+end-volume
+"""
+
+OWNER = """
+import sys, volgraph
+{before}
+with volgraph.open_sync(sys.argv[1]) as vol:
+    vol.write_bytes("/hello", b"hello")
+    print("open", flush=True)
+    for line in sys.stdin:
+        print(eval(line), flush=True)
+"""
+
+
+def mirror(folder: Path) -> str:
+    """The path of the spec."""
+    for name in "ab":
+        (folder / name).mkdir(parents=True)
+    (folder / "mirror.vol").write_text(SPEC)
+    return str(folder / "mirror.vol")
+
+
+class Program:
+    """Another process that has the volume open. It evaluates what it is told, until it is let go or killed."""
+
+    def __init__(self, spec: str, before: str = "") -> None:
+        command = [sys.executable, "-c", OWNER.format(before=before), spec]
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        assert self._hear() == "open"
+
+    @property
+    def pid(self) -> int:
+        return self.process.pid
+
+    def _hear(self) -> str:
+        assert self.process.stdout is not None
+        return self.process.stdout.readline().rstrip("\n")
+
+    def tell(self, expression: str) -> str:
+        assert self.process.stdin is not None
+        self.process.stdin.write(expression + "\n")
+        self.process.stdin.flush()
+        return self._hear()
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+    def end(self) -> int:
+        """Let it close the volume. Returns its exit status."""
+        assert self.process.stdin is not None
+        self.process.stdin.close()
+        return self.process.wait(60)
+
+    def leave(self) -> None:
+        """Kill it if it still runs."""
+        if self.process.poll() is None:
+            self.kill()
+        for pipe in (self.process.stdin, self.process.stdout):
+            assert pipe is not None
+            pipe.close()
+
+
+@contextmanager
+def program(spec: str, before: str = "") -> Iterator[Program]:
+    started = Program(spec, before)
+    try:
+        yield started
+        if started.process.poll() is None:
+            assert started.end() == 0
+    finally:
+        started.leave()
+
+
+def command(*words: str) -> subprocess.CompletedProcess[str]:
+    """Run `volgraph` in this process: to start one takes longer than what the command does."""
+    printed, told = (io.TextIOWrapper(io.BytesIO(), "utf-8") for _ in range(2))
+    with redirect_stdout(printed), redirect_stderr(told), mock.patch.dict(os.environ, COLUMNS="200"):
+        status = main(words)
+    texts = []
+    for stream in (printed, told):
+        stream.seek(0)
+        texts.append(stream.read())
+    return subprocess.CompletedProcess(words, status, *texts)
+
+
+def command_process(*words: str) -> subprocess.CompletedProcess[str]:
+    """Run `volgraph` as a person does."""
+    line = [sys.executable, "-m", "volgraph", *words]
+    return subprocess.run(line, capture_output=True, text=True, timeout=60, env={**os.environ, "COLUMNS": "200"})
+
+
+STRANGER = """
+from volgraph.graph import sockets
+from volgraph.graph.peers import Peer
+sockets.peer_of = lambda connection: Peer(1, 4321, 4321)
+"""

@@ -1,0 +1,152 @@
+"""A distribute over memory bricks behind gates that fail on demand, with fops by path, and a scan of the disks."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager
+from itertools import count as numbers
+from random import Random
+from typing import Any
+
+import attrs
+
+from tests.support.cluster.by_path import Paths
+from tests.support.cluster.unify_bench import Gate, Plan, error_of
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Fd, Graph
+from volgraph.translators import Afr, Distribute, Memory
+from volgraph.translators.cluster.distribute.children import MDS_KEY
+from volgraph.translators.cluster.distribute.directories import layout_of
+from volgraph.translators.cluster.distribute.layouts import LAYOUT_KEY, Range, child_for, is_complete
+from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY
+from volgraph.translators.storage.memory import MemoryStore
+
+
+@attrs.define(eq=False)
+class Bench(Paths):
+    top: Distribute
+    gates: list[Gate]
+    disks: list[MemoryStore]
+    plan: Plan
+
+    def on(self, path: str) -> dict[int, str]:
+        """What each child has at a path: `file`, `link`, `directory`, ..."""
+        found = {number: whole(store).get(f"/{path}") for number, store in enumerate(self.disks)}
+        return {
+            number: "link" if LINKTO_KEY in entry.xattrs and entry.mode & 0o7777 == 0o1000 else entry.kind
+            for number, entry in found.items()
+            if entry is not None
+        }
+
+    async def opened_directory(self) -> Fd:
+        fd = Fd(ROOT_GFID, is_dir=True)
+        await self.top.opendir(self.call, ROOT_LOC, fd)
+        return fd
+
+    async def names_for(self, child: int, directory: str = "") -> Iterator[str]:
+        """New names that are hashed to a child."""
+        layout = await layout_of(self.top.dht, (await self.find(directory)).gfid if directory else ROOT_GFID)
+        every = (f"n{number}" for number in numbers())
+        return (name for name in every if child_for(layout, self.top.dht.hash_of(name.encode())) is self.gates[child])
+
+
+@asynccontextmanager
+async def distributed(
+    count: int = 3,
+    disks: list[MemoryStore] | None = None,
+    plan: Plan | None = None,
+    off: Sequence[int] = (),
+    **more: Any,
+) -> AsyncIterator[Bench]:
+    """A distribute over `count` bricks, each behind a gate named c0, c1, ..."""
+    disks, plan = disks or [MemoryStore() for _ in range(count)], plan or Plan()
+    gates = [Gate(f"c{number}", (Memory(f"m{number}", store=store),), plan=plan) for number, store in enumerate(disks)]
+    async with Graph(Distribute("dht", gates, **more)) as graph:
+        for number in off:
+            gates[number].turn(False)
+        assert isinstance(graph.top, Distribute)
+        yield Bench(graph, graph.top, gates, disks, plan)
+
+
+def whole(store: MemoryStore) -> dict[str, Any]:
+    """The tree of a brick, with the xattrs that `image` leaves out."""
+    xattrs = {path: dict(inode.xattrs) for path, inode in store.walk()}
+    return {path: item._replace(xattrs=xattrs[path]) for path, item in store.image().items()}
+
+
+def breaches(disks: Sequence[MemoryStore]) -> list[str]:
+    """Each file is on one child, and where its name is hashed to there is a link file, if it is not there itself. A
+    directory is on all children, the same everywhere, with a layout that has no gap."""
+    found: list[str] = []
+    images = [whole(store) for store in disks]
+    for path in sorted(set().union(*images)):
+        copies = {number: image[path] for number, image in enumerate(images) if path in image}
+        folders = {number: copy for number, copy in copies.items() if copy.kind == "directory"}
+        if folders:
+            if len(folders) < len(disks):
+                found.append(f"{path}: a directory on {sorted(folders)} only")
+            if len({(copy.gfid, copy.mode, copy.uid) for copy in folders.values()}) > 1:
+                found.append(f"{path}: the copies of the directory differ")
+            layout = _layout(folders)
+            if not is_complete(layout):
+                found.append(f"{path}: the layout has a gap: {layout}")
+            if path != "/" and [copy.xattrs.get(MDS_KEY) for copy in folders.values()].count(bytes(4)) != 1:
+                found.append(f"{path}: not one copy that counts")
+            continue
+        links = {number: copy for number, copy in copies.items() if LINKTO_KEY in copy.xattrs}
+        files = copies.keys() - links.keys()
+        if len(files) != 1:
+            found.append(f"{path}: a file on {sorted(files)}, with link files on {sorted(links)}")
+            continue
+        (place,) = files
+        for number, link in links.items():
+            if link.xattrs[LINKTO_KEY] != f"c{place}\0".encode() or link.gfid != copies[place].gfid or link.content:
+                found.append(f"{path}: the link file on {number} does not lead to {place}")
+            if link.mode & 0o7777 != 0o1000:
+                found.append(f"{path}: the link file on {number} has the mode {link.mode:o}")
+    return found
+
+
+def _layout(folders: dict[int, Any]) -> dict[Any, Range]:
+    parts = {number: Range.unpack(copy.xattrs.get(LAYOUT_KEY)) for number, copy in folders.items()}
+    return {number: part for number, part in parts.items() if part is not None}
+
+
+Disks = list[MemoryStore]
+
+
+@asynccontextmanager
+async def over_mirrors(disks: list[Disks], plan: Plan | None = None) -> AsyncIterator[Bench]:
+    """Each child of the distribute keeps a copy on each of its disks."""
+    plan = plan or Plan()
+    mirrors = []
+    for child, copies in enumerate(disks):
+        gates = [
+            Gate(f"{child}{copy}", (Memory(f"m{child}{copy}", store=store),), plan=plan)
+            for copy, store in enumerate(copies)
+        ]
+        mirrors.append(Afr(f"c{child}", gates, self_heal_daemon=False, known_children=False))
+    async with Graph(Distribute("dht", mirrors)) as graph:
+        yield Bench(graph, graph.top, mirrors, disks, plan)  # type: ignore[arg-type]
+
+
+SAME = {errno.EEXIST: errno.ENOTEMPTY, errno.EINVAL: errno.ENOTDIR}
+"""rename may answer either, for a directory that is not empty, and for a directory that is moved onto a file in it."""
+PATHS = [f"{above}{name}" for above in ("", "d/", "e/", "d/d/") for name in ("a", "b", "c", "d", "e")]
+
+
+async def step(random: Random, paths: Paths, number: int, among: Sequence[str] = PATHS) -> int | None:
+    """One change at random paths. The errno that it ends with."""
+    one, two = random.choice(among), random.choice(among)
+    steps: list[Callable[[], Awaitable[object]]] = [
+        lambda: paths.write(one, b"%d" % number),
+        lambda: paths.mkdir(one),
+        lambda: paths.symlink("t", one),
+        lambda: paths.link(one, two),
+        lambda: paths.unlink(one),
+        lambda: paths.rmdir(one),
+        lambda: paths.rename(one, two),
+        lambda: paths.rename(one, two),
+    ]
+    found = await error_of(random.choice(steps)())
+    return None if found is None else SAME.get(found, found)

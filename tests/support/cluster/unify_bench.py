@@ -1,0 +1,265 @@
+"""A unify over memory bricks behind gates that fail on demand, with fops by path, and a scan of the disks (I17)."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import AsyncIterator, Awaitable, Sequence
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from random import Random
+from typing import Any, ClassVar
+
+import anyio
+import anyio.lowlevel
+import attrs
+
+from tests.support.cluster.by_path import Paths
+from volgraph.graph import (
+    ROOT_GFID,
+    EntryLockCommand,
+    Event,
+    Gfid,
+    Graph,
+    ParentUp,
+    Seams,
+    Translator,
+    fail,
+)
+from volgraph.translators import Posix
+from volgraph.translators.cluster.unify import Unify
+from volgraph.translators.storage.memory import Memory, MemoryStore
+
+
+@attrs.define(eq=False)
+class Plan:
+    """Which fop fails, counted over all gates of a bench, and how.
+
+    refuse: the brick does nothing and answers EIO. lose: the brick does the fop, but the reply is lost (ENOTCONN).
+    down: the brick goes down before the fop. die: the client dies before the fop, so that no brick gets a later one.
+    """
+
+    at: int | None = None
+    fate: str = ""
+    seen: list[tuple[str, str]] = attrs.field(factory=list)
+    armed: bool = True
+    dead: bool = False
+    shared: bool = False
+    """Other programs may change the disks, too."""
+
+    def strikes(self, node: str, fop: str) -> bool:
+        if not self.armed:
+            return False
+        self.seen.append((node, fop))
+        return self.at is not None and len(self.seen) == self.at + 1
+
+
+@attrs.define(eq=False)
+class Gate(Translator):
+    """Hands fops on unless the plan says otherwise."""
+
+    waits_in_any_task = True  # as the bricks below
+    plan: Plan = attrs.field(factory=Plan, kw_only=True)
+    on: bool = True
+    dither: Random | None = None
+    """Delays each fop by a random number of turns, so that other tasks go first."""
+
+    def relay(self, fop: Any, *args: Any, **kwargs: Any) -> Any:
+        if self.dither is not None:
+            return self._later(self.dither.randrange(4), fop, *args, **kwargs)
+        return self._now(fop, *args, **kwargs)
+
+    async def _later(self, turns: int, fop: Any, *args: Any, **kwargs: Any) -> Any:
+        for _ in range(turns):
+            await anyio.lowlevel.checkpoint()
+        return await self._now(fop, *args, **kwargs)
+
+    def _now(self, fop: Any, *args: Any, **kwargs: Any) -> Any:
+        if not self.on or self.plan.dead:
+            raise fail(errno.ENOTCONN, self.name)
+        if self.plan.strikes(self.name, fop.__name__):
+            self._strike(fop, *args, **kwargs)
+        return super().relay(fop, *args, **kwargs)
+
+    def _strike(self, fop: Any, *args: Any, **kwargs: Any) -> None:
+        if self.plan.fate == "refuse":
+            if any(arg is EntryLockCommand.UNLOCK for arg in args):  # no brick keeps a lock that is given back
+                super().relay(fop, *args, **kwargs)
+            raise fail(errno.EIO, self.name)
+        if self.plan.fate == "lose":
+            with suppress(OSError):
+                super().relay(fop, *args, **kwargs)
+        elif self.plan.fate == "down":
+            self.turn(False)
+        elif self.plan.fate == "die":
+            self.plan.dead = True
+        raise fail(errno.ENOTCONN, self.name)
+
+    def turn(self, on: bool) -> None:
+        """Start the brick, or end its process, with which its locks go. The parents hear of either at once."""
+        self.on = on
+        brick = self.child
+        assert isinstance(brick, Memory)
+        if on:
+            brick.restart()
+        else:
+            brick.crash()
+
+
+@attrs.define(eq=False)
+class SharedGate(Gate):
+    """Stands for the connection to a server."""
+
+    remote: ClassVar[bool] = True
+
+
+@attrs.define(eq=False)
+class Disks:
+    """The stores of the namespace and of every child. They outlive a graph."""
+
+    namespace: MemoryStore
+    children: list[MemoryStore]
+
+    @classmethod
+    def blank(cls, count: int) -> Disks:
+        return cls(MemoryStore(), [MemoryStore() for _ in range(count)])
+
+
+@attrs.define(eq=False)
+class Bench(Paths):
+    top: Unify
+    namespace: Gate
+    gates: list[Gate]
+    disks: Disks
+    plan: Plan
+    gfid: Gfid = ROOT_GFID
+    """An object that the test remembers."""
+
+    async def settled(self) -> None:
+        """What the unify does by itself when a member comes up is done."""
+        await self.top._look_at_disks()
+
+    def holders(self, path: str) -> list[int]:
+        """The children that have something at a path."""
+        return [number for number, store in enumerate(self.disks.children) if f"/{path}" in store.image()]
+
+
+async def replace(disks: Disks, number: int) -> None:
+    """Put a blank disk in the place of a child's, and accept it."""
+    disks.children[number] = MemoryStore()
+    async with unified(disks=disks, self_heal="off") as bench:
+        await bench.top.accept(f"c{number}")
+
+
+@asynccontextmanager
+async def unified(
+    count: int = 2, disks: Disks | None = None, plan: Plan | None = None, off: Sequence[int] = (), **options: Any
+) -> AsyncIterator[Bench]:
+    """A unify over `count` bricks and a namespace, each behind a gate named c0, c1, ... and names."""
+    disks, plan = disks or Disks.blank(count), plan or Plan()
+    gate = SharedGate if plan.shared else Gate
+    namespace = gate("names", (Memory("m-names", store=disks.namespace),), plan=plan)
+    gates = [
+        gate(f"c{number}", (Memory(f"m{number}", store=store),), plan=plan)
+        for number, store in enumerate(disks.children)
+    ]
+    top = Unify("one", gates, namespace=namespace, **{"scheduler": "rr", **options})
+    async with Graph(top) as graph:
+        top._scheduler.turn = 0
+        for number in off:
+            gates[number].turn(False)
+        yield Bench(graph, top, namespace, gates, disks, plan)
+
+
+def breaches(disks: Disks) -> list[str]:
+    """I17: a file is in the namespace and on exactly one child, a directory everywhere; kind and gfid agree."""
+    found: list[str] = []
+    names = disks.namespace.image()
+    names.pop("/.volgraph-journal", None)  # of a client that is at work, or was killed
+    children = [store.image() for store in disks.children]
+    ids = [
+        next((value for key, value in store.root.xattrs.items() if key.startswith("trusted.volgraph.disk.")), None)
+        for store in disks.children
+    ]
+    for path, entry in names.items():
+        copies = [(number, image[path]) for number, image in enumerate(children) if path in image]
+        wanted = len(children) if entry.kind == "directory" else 1
+        if len(copies) != wanted:
+            found.append(f"{path}: a {entry.kind} on children {[number for number, _ in copies]}")
+        for number, copy in copies:
+            if (copy.kind, copy.gfid) != (entry.kind, entry.gfid):
+                found.append(f"{path}: child {number} has a {copy.kind} {copy.gfid}, the namespace {entry.gfid}")
+            if entry.kind == "directory" and path != "/" and (copy.mode, copy.uid) != (entry.mode, entry.uid):
+                found.append(f"{path}: child {number} has another mode or owner")
+        if entry.kind == "file" and entry.content:
+            found.append(f"{path}: the stand-in is not empty")
+        xattrs = dict(entry.xattrs)
+        label = next((xattrs.pop(key) for key in entry.xattrs if key.endswith(".label")), None)
+        if xattrs or (label is not None and entry.kind == "directory"):
+            found.append(f"{path}: an intent is left, or an xattr is where it should not be: {sorted(entry.xattrs)}")
+        if label is not None and [label[1:17]] != [ids[number] for number, _ in copies]:
+            found.append(f"{path}: the label names another child")
+    for number, image in enumerate(children):
+        found += [f"{path}: on child {number}, but not in the namespace" for path in image if path not in names]
+    return found
+
+
+async def error_of(attempt: Awaitable[object]) -> int | None:
+    """The errno of what fails; None for what succeeds."""
+    try:
+        await attempt
+    except OSError as error:
+        return error.errno
+    return None
+
+
+class Fork(Translator):
+    """Holds several tops together in one graph."""
+
+    def notify(self, event: Event) -> None:
+        if isinstance(event, ParentUp):
+            super().notify(event)
+
+
+@asynccontextmanager
+async def clients(count: int, seed: int, disks: Disks, seams: Seams | None = None) -> AsyncIterator[list[Bench]]:
+    """Several unifies of one volume over the same bricks; every fop takes its own time."""
+    dither, plan = Random(seed), Plan()
+    namespace = Gate("names", (Memory("m-names", store=disks.namespace),), plan=plan)
+    gates = [Gate(f"c{at}", (Memory(f"m{at}", store=store),), plan=plan) for at, store in enumerate(disks.children)]
+    tops = [Unify("one", gates, namespace=namespace) for _ in range(count)]
+    async with Graph(Fork("fork", tops), seams or Seams()) as graph:
+        for gate in (namespace, *gates):
+            gate.dither = dither
+        yield [Bench(graph, top, namespace, gates, disks, plan) for top in tops]
+
+
+async def names_of(bench: Bench, path: str = "") -> list[str]:
+    """All paths."""
+    found = []
+    for name, iatt in (await bench.entries(path)).items():
+        inside = f"{path}/{name}" if path else name
+        found += [inside, *(await names_of(bench, inside) if iatt is not None and iatt.is_dir else ())]
+    return sorted(found)
+
+
+def pool(folder: Path, checks: float = 0) -> Unify:
+    for name in "abn":
+        (folder / name).mkdir(parents=True, exist_ok=True)
+    how: dict[str, Any] = {"io_mode": "inline", "health_check_interval": checks}
+    a, b, n = (Posix(name, directory=str(folder / name), **how) for name in "abn")
+    return Unify("pool", [a, b], namespace=n)
+
+
+async def filled(disks: Disks) -> None:
+    async with unified(disks=disks) as bench:
+        await bench.mkdir("d")
+        await bench.mkdir("empty")
+        for path in ("on0", "on1", "d/on0", "d/on1"):
+            await bench.write(path, path.encode())
+
+
+ALL: dict[str, object] = {"d": None, "empty": None, "on0": b"on0", "on1": b"on1", "d/on0": b"d/on0", "d/on1": b"d/on1"}
+
+
+def but(*without: str, **changed: object) -> dict[str, object]:
+    return {path: what for path, what in (ALL | changed).items() if path not in without}

@@ -1,0 +1,39 @@
+"""Mount and compare the volumes of a GlusterFS cluster."""
+
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.support.gluster.glusterd import Volume
+from tests.support.gluster.real_gluster import Gluster, Kept, Mount
+from tests.support.scenarios.brick_contents import contents, differences, marks, without_links
+
+HEAL_SECONDS = 30.0
+
+
+@contextmanager
+def mounted(volume: Volume, kernel_keeps: Kept = "nothing") -> Iterator[Mount]:
+    with Gluster(volume.cluster.folder) as gluster:
+        yield gluster.mount(f"mount-{volume.name}-{time.monotonic_ns()}", volume.volfile, kernel_keeps)
+
+
+def unequal(bricks: Sequence[Path]) -> list[str]:
+    """What differs between bricks, and the marks that are left. Not the numbers of links: the real healer keeps what it
+    replaces in a directory of its own until its next round, minutes later."""
+    first, *others = (without_links(contents(brick)) for brick in bricks)
+    found = [line for other in others for line in differences(first, other)]
+    return found + [mark for brick in bricks for mark in marks(brick)]
+
+
+def mirrored_with_a_directory(volume: Volume, folder: Path) -> str:
+    (folder / "local").mkdir()
+    shown = subprocess.run(
+        [sys.executable, "-m", "volgraph", "show", "--format", "vol", volume.url], capture_output=True, text=True
+    )
+    local = "volume local\n  type storage/posix\n  option directory local\nend-volume\n"
+    mirror = f"volume both\n  type cluster/afr\n  subvolumes local {volume.name}-watched\nend-volume\n"
+    (folder / "both.vol").write_text(shown.stdout + local + mirror)
+    return f"{folder}/both.vol"

@@ -1,0 +1,181 @@
+"""A GlusterFS cluster of one machine: a real glusterd, and the bricks and healer that it starts.
+
+It has a loopback address, a folder and a socket of its own. glusterd refuses bricks on 127.0.0.1 and on localhost, but
+takes any other address of the loopback network:
+
+    with running_cluster(tmp_path) as cluster:
+        photos = cluster.volume("photos", "replica", "3", bricks=3)
+        volgraph.open_sync(photos.url)
+"""
+
+import os
+import random
+import shutil
+import signal
+import socket
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from xml.etree import ElementTree
+
+import attrs
+
+from tests.support.gluster.real_gluster import STOP_SECONDS, WORKER, Daemon, Missing, require_gluster, wait_until
+from tests.support.gluster.volfiles import volume
+
+PORT = 24007
+BRICK_PORTS = range(10000 + 500 * WORKER, 10500 + 500 * WORKER)
+"""glusterd finds a port free some time before its brick binds it. No other program of the tests takes one of these."""
+LOGS = Path("/var/log/glusterfs/bricks")
+"""Bricks that glusterd starts write their logs here, whatever its own options say."""
+
+
+@attrs.define(eq=False)
+class Volume:
+    """A volume of the cluster. `bricks` are its directories, in order."""
+
+    name: str
+    cluster: "Cluster"
+    bricks: list[Path]
+
+    @property
+    def url(self) -> str:
+        return f"gluster://{self.cluster.host}/{self.name}"
+
+    @property
+    def volfile(self) -> str:
+        """As glusterd hands it out to clients on other machines."""
+        return (self.cluster.folder / "state/vols" / self.name / f"{self.name}.tcp-fuse.vol").read_text()
+
+    def set(self, **options: str) -> None:
+        """`set(performance_write_behind="off")`: the first underscore stands for the dot, the others for hyphens."""
+        pairs = ((key.replace("_", ".", 1).replace("_", "-"), value) for key, value in options.items())
+        self.cluster.gluster("volume", "set", self.name, *(word for pair in pairs for word in pair))
+
+    def start(self) -> None:
+        """Start the bricks that do not run, and wait for them."""
+        self.cluster.gluster("volume", "start", self.name, "force")
+        wait_until(lambda: len(self.pids()) == len(self.bricks), f"the bricks of {self.name} run")
+
+    def kill_brick(self, number: int) -> None:
+        """End a brick as a crash would, and return once glusterd has noticed.
+
+        Where no process collects the ended brick, its id stays taken, and glusterd would not start it again. So the
+        file with the id goes."""
+        pid = self.pids()[self.bricks[number]]
+        os.kill(pid, signal.SIGKILL)
+        wait_until(lambda: self.bricks[number] not in self.pids(), f"glusterd misses brick {number}")
+        for file in self.cluster.folder.glob("run/**/*.pid"):
+            if file.read_text().strip() == str(pid):
+                file.unlink()
+
+    def pids(self) -> dict[Path, int]:
+        """The ids of the bricks that run, as glusterd tells them."""
+        told = ElementTree.fromstring(self.cluster.gluster("volume", "status", self.name, "--xml"))
+        up = {node.findtext("path"): node for node in told.iter("node") if node.findtext("status") == "1"}
+        return {brick: int(up[str(brick)].findtext("pid") or 0) for brick in self.bricks if str(brick) in up}
+
+
+@attrs.define(eq=False)
+class Cluster(Daemon):
+    host: str = attrs.field(factory=lambda: free_address())
+
+    def start(self) -> None:
+        for name in ("state", "run", "bricks"):
+            (self.folder / name).mkdir(exist_ok=True)
+        options: dict[str, str | int | Path] = {
+            "working-directory": self.folder / "state",
+            "run-directory": self.folder / "run",
+            "glusterd-sockfile": self.folder / "cli.sock",
+            "transport-type": "socket",
+            "transport.address-family": "inet",
+            "transport.socket.bind-address": self.host,
+            "transport.socket.listen-port": PORT,
+            "base-port": BRICK_PORTS[0],
+            "max-port": BRICK_PORTS[-1],
+        }
+        self.volfile.write_text(volume("management", "mgmt/glusterd", options))
+        self.run("glusterd", "-p", self.folder / "glusterd.pid")
+        wait_until(self._answers, "glusterd answers")
+
+    def _answers(self) -> bool:
+        """The command `gluster` is not asked before: without an answer it waits for seconds."""
+        self.check_alive()
+        with socket.socket(socket.AF_UNIX) as probe, suppress(OSError):
+            probe.connect(str(self.folder / "cli.sock"))
+            return True
+        return False
+
+    def gluster(self, *words: str | Path) -> str:
+        """What the command of that name says. RuntimeError if it fails."""
+        command = ["gluster", "--mode=script", f"--glusterd-sock={self.folder}/cli.sock", f"--log-file={self.log}.cli"]
+        done = subprocess.run([*command, *words], capture_output=True, text=True, timeout=60)
+        if done.returncode:
+            raise RuntimeError(f"gluster {' '.join(map(str, words))}: {done.stdout}{done.stderr}")
+        return done.stdout
+
+    def volume(self, name: str, *kind: str, bricks: int, start: bool = True) -> Volume:
+        """A new volume: `cluster.volume("photos", "replica", "3", bricks=3)`."""
+        made = Volume(name, self, [self.folder / "bricks" / f"{name}{number}" for number in range(bricks)])
+        self.gluster("volume", "create", name, *kind, *(f"{self.host}:{brick}" for brick in made.bricks), "force")
+        if start:
+            made.start()
+        return made
+
+    def stop(self) -> None:
+        """glusterd first, so that it starts nothing again; then what it has started."""
+        super().stop()
+        pids = self._started()
+        for pid in pids:
+            os.kill(pid, signal.SIGTERM)
+        deadline = time.monotonic() + STOP_SECONDS
+        while any(map(lives, pids)) and time.monotonic() < deadline:
+            time.sleep(0.02)
+        for pid in filter(lives, pids):
+            os.kill(pid, signal.SIGKILL)
+        for log in LOGS.glob(str(self.folder / "bricks").strip("/").replace("/", "-") + "*"):
+            log.unlink()
+
+    def _started(self) -> list[int]:
+        """The programs that ask this glusterd for their specs. No other one has its address."""
+        found = []
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                words = process.joinpath("cmdline").read_bytes().split(b"\0")
+                if words[0].startswith(b"/usr/sbin/gluster") and self.host.encode() in words:
+                    found.append(int(process.name))
+        return found
+
+
+def lives(pid: int) -> bool:
+    """False for a zombie, too."""
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    return False
+
+
+def free_address() -> str:
+    """A loopback address on which nothing uses glusterd's port: its bricks find it at no other."""
+    for _ in range(100):
+        host = f"127.{random.randint(64, 127)}.{random.randint(1, 254)}.{random.randint(1, 254)}"
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind((host, PORT))
+            return host
+    raise Missing("glusterd", f"no loopback address with a free port {PORT}")
+
+
+@contextmanager
+def running_cluster(folder: Path) -> Iterator[Cluster]:
+    """Missing where it cannot run."""
+    require_gluster(folder)
+    for program in ("glusterd", "gluster"):
+        if shutil.which(program) is None:
+            raise Missing(program)
+    cluster = Cluster("glusterd", folder)
+    try:
+        cluster.start()
+        yield cluster
+    finally:
+        cluster.stop()

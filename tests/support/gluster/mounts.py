@@ -1,0 +1,219 @@
+"""A mirror of two directories, mounted by `volgraph mount`, and a plain directory beside it.
+
+No test hangs on a mount that does not answer: after `PATIENCE` seconds of one test, every call that waits for it fails.
+"""
+
+import ctypes
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import attrs
+import pytest
+
+from tests.support.gluster.volfiles import volume
+
+PATIENCE = 90.0
+NEW = "a new mirror begins: if yours is not new, mount its disks first\n"
+VOLGRAPH = (sys.executable, "-m", "volgraph")
+
+
+def bricks(names: str) -> str:
+    """A volume for each letter, over the directory of that name."""
+    return "".join(volume(name, "storage/posix", {"directory": f"{{folder}}/{name}"}) for name in names)
+
+
+def mirror(name: str, children: str) -> str:
+    return volume(name, "cluster/afr", {}, *children)
+
+
+MIRROR = bricks("ab") + mirror("mirror", "ab")
+UNIFY = bricks("abcdef") + mirror("first", "ab") + mirror("second", "cd") + mirror("names", "ef")
+UNIFY += volume("all", "cluster/unify", {"namespace": "names", "scheduler": "rr"}, "first", "second")
+STACKS = ("disks", "a disk and a server", "a unify of mirrors")
+
+
+def need_fuse() -> None:
+    if not os.path.exists("/dev/fuse"):
+        pytest.skip("NOT RUN: /dev/fuse, for volgraph mount")
+    if os.geteuid():
+        pytest.skip("NOT RUN: volgraph mount, as root")
+
+
+def volgraph(*words: str | Path, seconds: float = 60) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([*VOLGRAPH, *map(str, words)], capture_output=True, text=True, timeout=seconds)
+
+
+@attrs.define(eq=False)
+class Mounted:
+    """`path` is the mount, `plain` a directory on the same disk."""
+
+    folder: Path
+    process: subprocess.Popen[str]
+    steps: int = 0
+    """A test that runs many others counts them here. Each has `PATIENCE` seconds of its own."""
+    aborted_in: str = ""
+    """The test that took too long."""
+
+    @property
+    def path(self) -> Path:
+        """Without the mount this is a plain directory, in which later tests would pass."""
+        assert not self.aborted_in, f"the mount was aborted in {self.aborted_in}"
+        return self.folder / "mnt"
+
+    @property
+    def plain(self) -> Path:
+        return self.folder / "plain"
+
+    @property
+    def log(self) -> str:
+        return (self.folder / "log").read_text()
+
+    @property
+    def spec(self) -> Path:
+        return self.folder / "mirror.vol"
+
+    def end(self) -> int:
+        """As Ctrl-C does."""
+        self.process.send_signal(signal.SIGINT)
+        return self.process.wait(PATIENCE)
+
+
+def prepared(folder: Path, spec: str = MIRROR) -> Path:
+    for name in ("a", "b", "c", "d", "e", "f", "mnt", "plain"):
+        (folder / name).mkdir(exist_ok=True)
+    (folder / "mirror.vol").write_text(spec.format(folder=folder))
+    return folder
+
+
+def open_to_all(folder: Path) -> Path:
+    """pytest makes its folders for one user only."""
+    for path in (folder, *folder.parents):
+        if "pytest" in str(path):
+            path.chmod(0o755)
+    return folder
+
+
+@contextmanager
+def served(folder: Path, names: str, changed: Callable[[str], str] = str) -> Iterator[str]:
+    """`volgraph serve` with a brick for each letter. The text is that of a client for each, under the same names."""
+    allowed = {f"auth.addr.{name}.allow": "127.0.0.1" for name in names}
+    spec = changed(bricks(names)) + volume("server", "protocol/server", {"listen-port": 0, **allowed}, *names)
+    (prepared(folder) / "served.vol").write_text(spec.format(folder=folder))
+    server = subprocess.Popen([*VOLGRAPH, "serve", str(folder / "served.vol")], stdout=subprocess.PIPE, text=True)
+    try:
+        assert server.stdout is not None
+        at = {"remote-host": "127.0.0.1", "remote-port": re.findall(r":(\d+)", server.stdout.readline())[0]}
+        yield "".join(volume(name, "protocol/client", {**at, "remote-subvolume": name}) for name in names)
+    finally:
+        server.terminate()
+        server.communicate(timeout=PATIENCE)
+
+
+@contextmanager
+def mounted(folder: Path, *options: str, spec: str = MIRROR) -> Iterator[Mounted]:
+    need_fuse()
+    prepared(folder, spec)
+    command = [*VOLGRAPH, "mount", *options, str(folder / "mirror.vol"), str(folder / "mnt")]
+    with open(folder / "log", "w") as log:
+        process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True)
+    mount, over = Mounted(folder, process), threading.Event()
+    watchdog = threading.Thread(target=abort_when_late, args=[mount, over])
+    try:
+        assert process.stdout is not None
+        assert "is mounted" in process.stdout.readline(), (folder / "log").read_text()
+        watchdog.start()
+        yield mount
+    finally:
+        over.set()
+        if process.poll() is None:
+            process.terminate()
+            try:
+                process.wait(30)
+            except subprocess.TimeoutExpired:
+                process.kill()
+                process.wait()
+        abort(folder / "mnt")
+        process.stdout.close()
+
+
+@contextmanager
+def stack_mounted(stack: str, folder: Path, *options: str) -> Iterator[Mounted]:
+    """One of `STACKS`. In each the directories a and b are the copies of one mirror."""
+    with ExitStack() as later:
+        spec = _often_checked(UNIFY if stack == "a unify of mirrors" else MIRROR)
+        if stack == "a disk and a server":
+            spec = bricks("a") + later.enter_context(served(folder, "b", _often_checked)) + mirror("mirror", "ab")
+        yield later.enter_context(mounted(folder, *options, spec=spec))
+
+
+def _often_checked(spec: str) -> str:
+    """A brick notices at once that its directory is gone."""
+    return spec.replace("{folder}/b\n", "{folder}/b\n  option health-check-interval 0.2\n")
+
+
+@contextmanager
+def coming_and_going(mount: Mounted, seconds: float = 1.0) -> Iterator[None]:
+    """The copy b is there for so many seconds, and then away for as many, again and again."""
+    over = threading.Event()
+
+    def take_away_and_bring_back() -> None:
+        while not over.wait(seconds):
+            (mount.folder / "b").rename(mount.folder / "lost")
+            time.sleep(seconds)
+            (mount.folder / "lost").rename(mount.folder / "b")
+
+    trouble = threading.Thread(target=take_away_and_bring_back)
+    trouble.start()
+    try:
+        yield
+    finally:
+        over.set()
+        trouble.join()
+
+
+def abort_when_late(mount: Mounted, over: threading.Event) -> None:
+    """Several tests may share a mount: each has `PATIENCE` seconds of its own."""
+    test, begun = None, time.monotonic()
+    while not over.wait(0.5):
+        running = os.environ.get("PYTEST_CURRENT_TEST")
+        if (running, mount.steps) != test:
+            test, begun = (running, mount.steps), time.monotonic()
+        elif running and time.monotonic() > begun + PATIENCE:  # a benchmark may take longer
+            mount.aborted_in = running
+            abort(mount.folder / "mnt")
+            return
+
+
+def abort(directory: Path) -> None:
+    """Take a mount away. Programs that wait for it get an error."""
+    ctypes.CDLL(None).umount2(os.fsencode(directory), 3)
+
+
+def failed(call: Callable[..., object], *args: object) -> int:
+    """The errno that a call fails with, or 0."""
+    try:
+        call(*args)
+    except OSError as error:
+        return error.errno or -1
+    return 0
+
+
+def python(program: str, *words: str | Path | int) -> subprocess.CompletedProcess[str]:
+    """Run a program of Python in a process of its own."""
+    command = [sys.executable, "-I", "-c", program, *map(str, words)]
+    return subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+
+
+def shell(script: str, *words: Path, user: int, groups: Sequence[int] = ()) -> subprocess.CompletedProcess[str]:
+    """Run a script as another user. `$1` is the first of the words."""
+    command = ["/bin/sh", "-c", script, "sh", *map(str, words)]
+    how = {"user": user, "group": user, "extra_groups": groups}
+    return subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, **how)

@@ -1,0 +1,69 @@
+"""Two programs over the same two bricks, under virtual time: one keeps the mirror, the other one uses it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import attrs
+
+from tests.support.cluster.bench import Switch
+from volgraph import Graph, Volume
+from volgraph.keeping.keep import Plan, kept
+from volgraph.shell_words import SpecWords
+from volgraph.testing import SimNetwork, simulated
+from volgraph.translators import Afr, Client, Memory, Server
+
+PORT = 24007
+PLAN = Plan(SpecWords("m.vol"), wait=10.0)
+
+
+@attrs.define
+class Program:
+    """One of the two. Each of its switches stands for its connection to a brick."""
+
+    volume: Volume
+    a: Switch
+    b: Switch
+
+
+@attrs.define
+class Scene:
+    network: SimNetwork
+    user: Program
+    a: Memory
+    b: Memory
+
+    @property
+    def equal(self) -> bool:
+        return self.a.image() == self.b.image()
+
+
+@asynccontextmanager
+async def program(network: SimNetwork, name: str, plan: Plan | None) -> AsyncIterator[Program]:
+    """With a plan it keeps the mirror. Without, it heals nothing, and takes each change that one copy has taken."""
+
+    def connection(brick: str) -> Switch:
+        return Switch(
+            brick, (Client(f"{brick}-there", remote_host="server", remote_port=PORT, remote_subvolume=brick),)
+        )
+
+    a, b = map(connection, "ab")
+    user = {} if plan else {"self_heal_daemon": False, "quorum_type": "fixed", "quorum_count": 1}
+    afr = Afr("mirror", (a, b), **user)
+    async with Graph(afr, simulated(1, name, network)) as graph, AsyncExitStack() as stack:
+        if plan:
+            await stack.enter_async_context(kept(graph, plan))
+        else:
+            afr.absences.close()  # the log has what the keeper tells, and nothing else
+        await graph.heard_from_all(10)
+        yield Program(Volume(graph), a, b)
+
+
+@asynccontextmanager
+async def scene() -> AsyncIterator[Scene]:
+    """The bricks, and the program that uses them."""
+    network, bricks = SimNetwork(seed=1), (Memory("a"), Memory("b"))
+    server = Server("server", bricks, listen_port=PORT, auth={"a": "*", "b": "*"})
+    async with Graph(server, simulated(1, "server", network)), program(network, "user", None) as user:
+        yield Scene(network, user, *bricks)

@@ -1,0 +1,98 @@
+"""The usual recipes for saving a file anew. docs/survives.md has them as a table."""
+
+import os
+import shutil
+import tempfile
+
+from tests.support.kit.programs import fsync
+
+
+def write(path, text, sync=False):
+    with open(path, "w") as file:
+        file.write(text)
+        if sync:
+            file.flush()
+            os.fsync(file.fileno())
+
+
+def in_place(path, text):
+    write(path, text)
+
+
+def in_place_and_fsync(path, text):
+    write(path, text, sync=True)
+
+
+def rename(path, text):
+    write(f"{path}.new", text)
+    os.replace(f"{path}.new", path)
+
+
+def rename_and_fsync_the_folder(path, text):
+    rename(path, text)
+    fsync(path.parent)
+
+
+def rename_and_fsync_the_file(path, text):
+    rename(path, text)
+    fsync(path)
+
+
+def fsync_and_rename(path, text):
+    write(f"{path}.new", text, sync=True)
+    os.replace(f"{path}.new", path)
+
+
+def fsync_rename_and_fsync_the_folder(path, text):
+    fsync_and_rename(path, text)
+    fsync(path.parent)
+
+
+def remove_the_old_file_first(path, text):
+    write(f"{path}.new", text, sync=True)
+    os.remove(path)
+    os.rename(f"{path}.new", path)
+    fsync(path.parent)
+
+
+def move_from_another_disk(path, text):
+    with tempfile.NamedTemporaryFile("w", delete=False) as file:
+        file.write(text)
+        file.flush()
+        os.fsync(file.fileno())
+    shutil.move(file.name, path)
+
+
+RECIPES = {
+    "write into the file": in_place,
+    "write into the file; fsync it": in_place_and_fsync,
+    "write a new file; rename it over the old one": rename,
+    "write a new file; rename; fsync the folder": rename_and_fsync_the_folder,
+    "write a new file; rename; fsync the file": rename_and_fsync_the_file,
+    "write a new file; fsync it; rename": fsync_and_rename,
+    "**write a new file; fsync it; rename; fsync the folder**": fsync_rename_and_fsync_the_folder,
+    "write a new file; fsync it; remove the old one; rename; fsync the folder": remove_the_old_file_first,
+    "write a new file in `/tmp`; fsync it; `shutil.move`": move_from_another_disk,
+}
+
+
+def saving(recipe):
+    """`work`: an old version is there for sure, then the recipe saves a new one."""
+
+    def work(folder):
+        fsync_rename_and_fsync_the_folder(folder / "settings", "old")
+        yield "old"
+        recipe(folder / "settings", "the new version")
+        yield "the new version"
+
+    return work
+
+
+def is_whole(folder, promised):
+    if promised:
+        assert (folder / "settings").read_text() in ("old", "the new version")
+
+
+def is_kept(folder, promised):
+    if len(promised) == 2:
+        assert (folder / "settings").read_text() == "the new version"

@@ -1,0 +1,163 @@
+"""A model of a volume as a dict of files, and random steps to compare a stack with it."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Sequence
+from typing import Any
+
+from hypothesis import strategies as st
+
+from tests.support.cluster.bench import Bench, Switch
+from volgraph.graph import Graph, Translator
+from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.storage.memory import Memory
+
+Step = tuple[Any, ...]
+Model = dict[str, bytes | None]
+"""Path -> contents; None for a directory."""
+
+
+def changes(names: Sequence[str]) -> list[st.SearchStrategy[Step]]:
+    """What programs do with these names."""
+    paths = st.sampled_from(names)
+    return [
+        st.tuples(st.just("write"), paths, st.binary(max_size=12)),
+        st.tuples(st.just("mkdir"), paths),
+        st.tuples(st.just("unlink"), paths),
+        st.tuples(st.just("rmdir"), paths),
+        st.tuples(st.just("rename"), paths, paths),
+    ]
+
+
+def two(bricks: list[Switch]) -> Translator:
+    return Afr("top", bricks[:2], self_heal_daemon=False)
+
+
+def three(bricks: list[Switch]) -> Translator:
+    return Afr("top", bricks[:3], self_heal_daemon=False)
+
+
+def tree(bricks: list[Switch]) -> Translator:
+    left = Afr("left", bricks[:2], self_heal_daemon=False, known_children=False)
+    right = Afr("right", bricks[2:4], self_heal_daemon=False, known_children=False)
+    return Afr("top", [left, right], self_heal_daemon=False, known_children=False)
+
+
+async def attempt(bench: Bench, step: Step) -> int:
+    """The errno of a step, 0 for success."""
+    try:
+        await getattr(bench, step[0])(*step[1:])
+    except OSError as error:
+        return error.errno or -1
+    return 0
+
+
+def expected(model: Model, step: Step) -> int:
+    """What a plain directory would answer; the model is changed accordingly."""
+    kind, path, *rest = step
+    parent = path.rpartition("/")[0]
+    if parent and model.get(parent, b"") is not None:
+        return errno.ENOTDIR if parent in model else errno.ENOENT
+    here = model.get(path, b"") if path in model else b"absent"
+    present, is_dir = path in model, path in model and here is None
+    if kind == "write":
+        if is_dir:
+            return errno.EISDIR
+        model[path] = rest[0]
+        return 0
+    if kind == "mkdir":
+        if present:
+            return errno.EEXIST
+        model[path] = None
+        return 0
+    if not present:
+        return errno.ENOENT
+    if kind == "unlink":
+        if is_dir:
+            return errno.EISDIR
+        del model[path]
+        return 0
+    if kind == "rmdir":
+        if not is_dir:
+            return errno.ENOTDIR
+        if any(other.startswith(path + "/") for other in model):
+            return errno.ENOTEMPTY
+        del model[path]
+        return 0
+    return expected_rename(model, path, rest[0])
+
+
+def expected_rename(model: Model, old: str, new: str) -> int:
+    parent = new.rpartition("/")[0]
+    if parent and model.get(parent, b"") is not None:
+        return errno.ENOTDIR if parent in model else errno.ENOENT
+    if old == new:
+        return 0
+    if new.startswith(old + "/"):
+        return errno.EINVAL
+    if new in model:
+        if model[old] is None and model[new] is not None:
+            return errno.ENOTDIR
+        if model[old] is not None and model[new] is None:
+            return errno.EISDIR
+        if any(other.startswith(new + "/") for other in model):
+            return errno.ENOTEMPTY
+        del model[new]
+    for path in [path for path in model if path == old or path.startswith(old + "/")]:
+        model[new + path[len(old) :]] = model.pop(path)
+    return 0
+
+
+SAME = {(errno.ENOTDIR, errno.ENOENT), (errno.EISDIR, errno.ENOTEMPTY), (errno.ENOTEMPTY, errno.EISDIR)}
+"""Two things are wrong at once; which one is told is free."""
+
+
+async def heal(bench: Bench, model: Model) -> None:
+    for afr in bench.graph.find(Afr):
+        report = await afr.heal()
+        assert report.clean, report
+    contents = {"/" + path: content for path, content in model.items()}
+    for brick in bench.bricks[: len(bench.graph.nodes)]:
+        if brick in bench.graph.nodes:
+            image = {path: item.content if item.kind == "file" else None for path, item in brick.image().items()}
+            image.pop("/", None)
+            assert image == contents
+            assert not any(any(value) for keys in brick.marks().values() for value in keys.values())
+
+
+async def look(bench: Bench, model: Model) -> None:
+    """Every program sees what the model has."""
+    seen: Model = {}
+    for path in ["", *(path for path, content in model.items() if content is None)]:
+        for name in await bench.names(path):
+            inside = f"{path}/{name}".lstrip("/")
+            seen[inside] = None if model.get(inside, b"") is None else await bench.read(inside)
+    assert seen == model
+
+
+async def play(stack: Any, history: list[Step]) -> None:
+    bricks = [Memory(f"m{number}") for number in range(4)]
+    switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
+    async with Graph(stack(switches)) as graph:
+        used = [switch for switch in switches if switch in graph.nodes]
+        bench = Bench(graph, graph.top, used, bricks)
+        model: Model = {}
+        behind: Switch | None = None
+        """The copy that was away, until it is healed: if another one went, nobody could tell what it has missed."""
+        for step in [*history, ("heal",)]:
+            await look(bench, model)
+            if step[0] == "away":
+                behind = behind or used[step[1] % len(used)]
+                if behind.on:
+                    behind.turn(False)
+            elif step[0] in ("back", "heal"):
+                if behind is not None and not behind.on:
+                    behind.turn(True)
+                if step[0] == "heal":
+                    behind = None
+                    await heal(bench, model)
+            else:
+                wanted, answer = expected(model, step), await attempt(bench, step)
+                assert answer == wanted or (answer, wanted) in SAME or (wanted, answer) in SAME, (step, answer, wanted)
+        await look(bench, model)

@@ -1,0 +1,66 @@
+"""A server that sends scripted replies, valid or not."""
+
+import errno
+from collections.abc import Callable
+
+import attrs
+
+from volgraph.graph import Buffer
+from volgraph.graph.network import Connection
+from volgraph.translators.protocol.wire import handshake, rpc
+from volgraph.translators.protocol.wire.handshake import Program
+from volgraph.translators.protocol.wire.records import Records
+from volgraph.translators.protocol.wire.xdr import Reader
+
+ATTACHED = handshake.setvolume_reply(0, 0, {"ERROR": "Success", "child_up": 1})
+Answer = Callable[["Liar", rpc.CallHeader, Reader], bytes | None]
+
+
+@attrs.define(eq=False)
+class Liar:
+    """A server that answers the handshake properly, and file operations with the records that `lie` returns."""
+
+    lie: Answer
+    programs: tuple[Program, ...] = handshake.SPOKEN
+    attached: bytes = ATTACHED
+    behind_it: bytes = b""
+    ports: dict[str, int] = attrs.field(factory=dict)
+    connection: Connection | None = None
+    _records: Records = attrs.field(factory=Records)
+
+    def received(self, data: Buffer) -> None:
+        for arrived in self._records.feed(data):
+            reader = Reader(arrived)
+            header = rpc.parse_call(reader)
+            answer = self._handshake(header, reader)
+            if answer is not None:
+                self.say(rpc.reply(header.xid, len(answer)) + answer + self._behind(header))
+            elif header.program == rpc.FOPS_PROGRAM and (said := self.lie(self, header, reader)) is not None:
+                self.say(said)
+
+    def _handshake(self, header: rpc.CallHeader, reader: Reader) -> bytes | None:
+        if header.program == rpc.DUMP_PROGRAM:
+            return handshake.dump_reply(self.programs) if header.procedure == handshake.DUMP else handshake.PONG
+        if header.program == rpc.HANDSHAKE_PROGRAM:
+            return self.attached
+        if header.program == rpc.PORTMAP_PROGRAM:
+            port = self.ports.get(reader.opaque(100).decode())
+            return handshake.port_reply(0, 0, port) if port else handshake.port_reply(-1, errno.ENOENT, 0)
+        return None
+
+    def _behind(self, header: rpc.CallHeader) -> bytes:
+        return self.behind_it if header.program == rpc.HANDSHAKE_PROGRAM else b""
+
+    def drained(self) -> None:
+        pass
+
+    def lost(self, error: OSError | None) -> None:
+        pass
+
+    def say(self, raw: bytes) -> None:
+        assert self.connection is not None
+        self.connection.send((raw,))
+
+
+def whole(xid: int, result: bytes) -> bytes:
+    return rpc.reply(xid, len(result)) + result

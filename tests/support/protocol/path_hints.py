@@ -1,0 +1,86 @@
+"""Served bricks and message counters for tests of whole-path lookups."""
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any
+
+import anyio
+import pytest
+
+import volgraph
+from tests.support.protocol.simulated import CALL
+from volgraph import testing
+from volgraph.graph import ROOT_GFID, Call, Gfid, Graph, Loc
+from volgraph.graph.ways import Way
+from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators.protocol.calls import Calls
+from volgraph.translators.protocol.wire.glances import GLANCES, read_paths
+from volgraph.translators.protocol.wire.procedures import PROCEDURES
+from volgraph.translators.protocol.wire.ways import WAY_KEY
+from volgraph.translators.protocol.wire.xdr import Reader
+
+A, B, OTHER = (Gfid(bytes([number] * 16)) for number in (ord("/"), 2, 3))
+
+
+def way(*places: tuple[Gfid, bytes]) -> Way:
+    """The places below each other. The last one is looked up."""
+    parents = [ROOT_GFID, *(gfid for gfid, _ in places)]
+    return [Loc(gfid, parent, name) for parent, (gfid, name) in zip(parents, places, strict=False)]
+
+
+async def make(node: Any, places: Way) -> None:
+    for place in places:
+        await node.mkdir(CALL.with_xdata({"gfid-req": place.gfid}), Loc(parent=place.parent, name=place.name), 0o755, 0)
+
+
+@asynccontextmanager
+async def served(network: testing.SimNetwork, *clients: str) -> AsyncIterator[list[volgraph.Volume]]:
+    """Clients of a mirror. Each copy is served by a host of its own, `a` and `b`."""
+    async with AsyncExitStack() as opened:
+        for name in "ab":
+            server = Server("server", [Memory(name)], listen_port=1, auth={name: "*"})
+            await opened.enter_async_context(Graph(server, testing.simulated(1, name, network)))
+        volumes = []
+        for host in clients:
+            children = [Client(f"to-{n}", remote_host=n, remote_port=1, remote_subvolume=n) for n in "ab"]
+            mirror = Afr("mirror", children, self_heal_daemon=False)
+            opening = volgraph.open(mirror, seams=testing.simulated(1, host, network), wait=100)
+            volumes.append(await opened.enter_async_context(opening))
+        yield volumes
+
+
+def count_messages(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The lookups that are sent from here on: `way` for one with a way."""
+    sent: list[str] = []
+    wind = Client._wind
+
+    def counted(self: Client, procedure: Any, call: Call, *args: Any) -> Any:
+        if procedure.fop == "lookup":
+            sent.append("way" if call.asked(WAY_KEY) else "name")
+        return wind(self, procedure, call, *args)
+
+    monkeypatch.setattr(Client, "_wind", counted)
+    return sent
+
+
+def record_messages(monkeypatch):
+    """The fops that are sent from here on. For `glances` it has the number of paths."""
+    sent = []
+    send = Calls._send_request
+
+    def recorded(self, pending, procedure, call, owner, body, payload):
+        if procedure == GLANCES:
+            sent.append(len(read_paths(Reader(body))[1]))
+        elif procedure in PROCEDURES:
+            sent.append(PROCEDURES[procedure].fop)
+        send(self, pending, procedure, call, owner, body, payload)
+
+    monkeypatch.setattr(Calls, "_send_request", recorded)
+    return sent
+
+
+async def with_files(vol, count):
+    await vol.makedirs("/d/e")
+    for number in range(count):
+        await vol.write_bytes(f"/d/e/{number}", bytes(number))
+    await anyio.sleep(10)

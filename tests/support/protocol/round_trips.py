@@ -1,0 +1,46 @@
+"""Count the round trips of operations on a served mirror."""
+
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import asynccontextmanager
+
+import anyio
+
+from tests.support.protocol.distance import FarHosts
+from volgraph.graph import ROOT_GFID, Call, Graph, Loc, Seams
+from volgraph.testing.time.seams import simulated
+from volgraph.translators import Afr, Client, Memory, Server
+
+CALL = Call(lk_owner=b"application")
+
+
+@asynccontextmanager
+async def far_mirror(**options: object) -> AsyncIterator[tuple[Afr, list[Memory]]]:
+    network = FarHosts()
+    bricks = [Memory("a"), Memory("b")]
+
+    def seams() -> Seams:
+        found = simulated(1)
+        found.network = network
+        return found
+
+    served = [
+        Server(f"{brick.name}-server", [brick], listen_port=port, auth={brick.name: "*"})
+        for port, brick in enumerate(bricks, 7000)
+    ]
+    async with Graph(served[0], seams()), Graph(served[1], seams()):
+        copies = [
+            Client(brick.name, remote_host="far", remote_port=port, remote_subvolume=brick.name)
+            for port, brick in enumerate(bricks, 7000)
+        ]
+        mirror = Afr("mirror", copies, **{"self_heal_daemon": False, **options})
+        async with Graph(mirror, seams()) as graph:
+            assert await graph.up(60)
+            await anyio.sleep(120)  # the ids of the children and their first milestones are written
+            await mirror.lookup(CALL, Loc(ROOT_GFID))
+            yield mirror, bricks
+
+
+async def rounds(work: Awaitable[object]) -> float:
+    began = anyio.current_time()
+    await work
+    return anyio.current_time() - began

@@ -1,0 +1,126 @@
+"""A program that works on a mirror while the owners of its disks are killed.
+
+    python -m tests.support.scenarios.storm_writer SPEC NAME SEED
+
+It writes, renames and removes files of its own, which it reads again at once; appends lines to a file that all writers
+share; and counts in another one under a lock. It also forks children that outlive some owners. When its standard input
+ends, it says as JSON what it was promised.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import random
+import select
+import sys
+import time
+
+import attrs
+
+import volgraph
+
+LOG, COUNT = "/log", "/count"
+CHILD_SECONDS = 3.0
+
+
+@attrs.define
+class Promised:
+    files: dict[str, str] = attrs.field(factory=dict)
+    """The text of each file of this writer."""
+    appended: list[str] = attrs.field(factory=list)
+    in_doubt: list[str] = attrs.field(factory=list)
+    """Lines that may have been appended, as the program was told."""
+    counted: list[int] = attrs.field(factory=list)
+    children: int = 0
+
+
+class Writer:
+    def __init__(self, volume: volgraph.VolumeSync, name: str, seed: int) -> None:
+        self.volume, self.name, self.random = volume, name, random.Random(seed)
+        self.number, self.promised = 0, Promised()
+
+    def step(self) -> None:
+        self.number += 1
+        kinds = [self.append, self.count, self.write, self.rename, self.remove, self.read, self.fork]
+        self.random.choices(kinds, [6, 3, 6, 3, 1, 3, 0.3])[0]()
+
+    def append(self) -> None:
+        line = f"{self.name} {self.number:08}"
+        try:
+            with self.volume.open(LOG, "ab") as file:
+                file.write(f"{line}\n".encode())
+            self.promised.appended.append(line)
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+            self.promised.in_doubt.append(line)
+
+    def count(self) -> None:
+        """A lock is lost with the owner. Then the file takes nothing more from this program."""
+        try:
+            with self.volume.open(COUNT, "r+b", buffering=0) as file, file.lock():
+                after = int(file.pread(8, 0)) + 1
+                file.pwrite(b"%08d" % after, 0)
+            self.promised.counted.append(after)
+        except OSError as error:
+            if error.errno not in (errno.EBADF, errno.EBADFD):
+                raise
+
+    def write(self) -> None:
+        path, text = f"/{self.name}-{self.random.randrange(20)}", f"{self.number}" * self.random.randrange(1, 2000)
+        self.volume.write_bytes(path, text.encode())
+        self.promised.files[path] = text
+        self.check(path)
+
+    def rename(self) -> None:
+        if self.promised.files:
+            old = self.random.choice(list(self.promised.files))
+            new = f"/{self.name}-{self.random.randrange(20)}"
+            self.volume.rename(old, new)
+            self.promised.files[new] = self.promised.files.pop(old)
+            self.check(new)
+
+    def remove(self) -> None:
+        if self.promised.files:
+            path = self.random.choice(list(self.promised.files))
+            self.volume.unlink(path)
+            del self.promised.files[path]
+            assert not self.volume.exists(path), path
+
+    def read(self) -> None:
+        if self.promised.files:
+            self.check(self.random.choice(list(self.promised.files)))
+
+    def check(self, path: str) -> None:
+        found = self.volume.read_bytes(path).decode()
+        assert found == self.promised.files[path], f"{path}: {found[:20]} for {self.promised.files[path][:20]}"
+
+    def fork(self) -> None:
+        """The child must hold nothing of its parent: neither locks nor connections."""
+        self.promised.children += 1
+        if os.fork():
+            return
+        status = 1
+        try:
+            self.volume.stat("/")
+        except OSError as error:
+            status = 0 if "forked" in str(error) else 2
+        time.sleep(self.random.random() * CHILD_SECONDS)
+        os._exit(status)
+
+
+def main(spec: str, name: str, seed: str) -> None:
+    with volgraph.open_sync(spec, wait=60) as volume:
+        writer = Writer(volume, name, int(seed))
+        print("open", flush=True)
+        while not select.select([sys.stdin], [], [], 0)[0]:
+            writer.step()
+        for _ in range(writer.promised.children):
+            assert os.wait()[1] == 0, "a forked child could use the volume of its parent"
+        print(json.dumps(attrs.asdict(writer.promised)), flush=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

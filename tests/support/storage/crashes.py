@@ -1,0 +1,58 @@
+"""Record the system calls of a brick, or kill its process at one of them."""
+
+import errno
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import anyio
+import anyio.lowlevel
+
+from volgraph.graph import Seams
+from volgraph.graph.disk import Disk
+from volgraph.graph.pool import Pool
+
+
+class Watched(Disk):
+    """Notes the calls that sync and list; `refused` fails."""
+
+    def __init__(self) -> None:
+        self.calls: list[str] = []
+        self.refused = ""
+
+    def _note(self, call: str) -> None:
+        self.calls.append(call)
+        if call == self.refused:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    def fsync(self, fd: Any) -> None:
+        self._note("fsync")
+        os.fsync(fd)
+
+    def fdatasync(self, fd: Any) -> None:
+        self._note("fdatasync")
+        os.fdatasync(fd)
+
+    def syncfs(self, fd: int) -> None:
+        self._note("syncfs")
+
+    def scandir(self, fd: int) -> Any:
+        self._note("scandir")
+        return super().scandir(fd)
+
+
+def seams_on(disk: Disk) -> Seams:
+    return Seams(blocking=Pool(disk=disk))
+
+
+def killed(directory: Path) -> None:
+    """Make this closed brick look as if its last owner had been killed."""
+    record = directory / ".glusterfs" / "volgraph.owner"
+    record.write_bytes(record.read_bytes().replace(b"clean 1", b"clean 0"))
+
+
+async def until(true: Callable[[], bool]) -> None:
+    with anyio.fail_after(20):
+        while not true():  # noqa: ASYNC110 (the brick sends no event for it)
+            await anyio.sleep(0.001)

@@ -1,0 +1,93 @@
+"""The kernel is told what other clients change."""
+
+import anyio
+import pytest
+
+from tests.support.mounting.fake_kernel import one_of_several
+from volgraph.graph import Graph, Translator
+from volgraph.mounting import kernel
+from volgraph.mounting.kernel import Request
+from volgraph.mounting.outdated import AGAIN_SECONDS, Outdated
+from volgraph.translators import Memory
+
+
+@pytest.fixture(scope="module")
+def anyio_backend() -> str:
+    """A mount needs asyncio."""
+    return "asyncio"
+
+
+@pytest.mark.anyio
+@pytest.mark.both_loops
+async def test_no_news_comes_before_the_greeting() -> None:
+    """Linux refuses it with EINVAL."""
+    async with Graph(Memory("brick")) as graph, one_of_several(graph) as one, one_of_several(graph) as two:
+        outdated = Outdated(one.device)
+        try:
+            await two.made("before")
+            await anyio.sleep(0.05)
+            await one.ask(Request.INIT, kernel.INIT.pack(7, 38, 0, 0))  # fails if anything else came first
+            await two.made("after")
+            with anyio.fail_after(10):
+                await anyio.wait_readable(one.socket)
+            assert kernel.ANSWER.unpack_from(one.socket.recv(1 << 16)) == (40, kernel.INODE_OUTDATED, 0)
+        finally:
+            await outdated.stop()
+
+
+class Slow(Translator):
+    """Its answer to a lookup is on its way until `arrives` is set."""
+
+    found: anyio.Event
+    arrives: anyio.Event
+
+    async def lookup(self, call, loc):
+        reply = await self.child.lookup(call, loc)
+        self.found.set()
+        await self.arrives.wait()
+        return reply
+
+
+@pytest.mark.anyio
+@pytest.mark.both_loops
+@pytest.mark.parametrize(("is_written", "seconds"), [(True, 0), (False, 1)])
+async def test_an_answer_that_news_has_overtaken_is_not_cached(is_written: bool, seconds: int) -> None:
+    """Else a file that another machine has just made stays empty here, and `mv` takes that for all of it."""
+    slow = Slow("slow", [Memory("brick")])
+    slow.found, slow.arrives = anyio.Event(), anyio.Event()
+    async with Graph(slow) as graph, one_of_several(graph) as one, one_of_several(graph) as two:
+        _, file = await two.made("f")
+        outdated = Outdated(one.device)
+        try:
+            await one.ask(Request.INIT, kernel.INIT.pack(7, 38, 0, 0))
+            asked = one.send(Request.LOOKUP, b"f\0")
+            await slow.found.wait()
+            if is_written:
+                await two.write(file, b"text")
+                await outdated.all_told()
+            slow.arrives.set()
+            assert kernel.ENTRY.unpack(await one.answer(asked))[2:4] == (seconds, seconds)
+            assert kernel.ENTRY.unpack(await one.ask(Request.LOOKUP, b"f\0"))[2:4] == (1, 1)
+        finally:
+            await outdated.stop()
+
+
+@pytest.mark.anyio
+@pytest.mark.both_loops
+async def test_news_of_an_object_that_the_kernel_does_not_have_yet_is_told_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with Graph(Memory("brick")) as graph, one_of_several(graph) as one, one_of_several(graph) as two:
+        number, file = await two.made("f")
+        await one.ask(Request.INIT, kernel.INIT.pack(7, 38, 0, 0))
+        await one.ask(Request.LOOKUP, b"f\0")
+        outdated, sent = Outdated(one.device), list[bytes]()
+        monkeypatch.setattr(outdated, "_send", lambda message: bool(sent.append(message)))  # ENOENT each time
+        try:
+            await two.write(file, b"text")
+            await outdated.all_told()
+            await anyio.sleep(2 * AGAIN_SECONDS)
+            await outdated.all_told()
+            assert sent.count(kernel.outdated(number)) == 2
+        finally:
+            await outdated.stop()

@@ -1,0 +1,339 @@
+"""What stands at a path is told at once by bricks that can, and a path costs one round to a server. The answers are
+always those of lookups."""
+
+import errno
+import os
+import random
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import anyio
+import attrs
+import pytest
+
+import volgraph
+from tests.support.storage.bricks import MODES
+from tests.support.storage.ordinary_user import in_a_process_of_its_own, users_folder
+from volgraph import Graph, Translator, testing
+from volgraph.graph import ROOT_GFID, Call, Iatt, Loc
+from volgraph.graph.translator import NO_OBJECT
+from volgraph.translators import Afr, Client, Memory, Posix, ReadOnly, Server, Unify
+from volgraph.translators.storage.posix.times import KEY, Stamp, Times
+
+DEEP = "/1/2/3/4/5/6"
+
+
+def posix(folder: Path, name: str, **options: Any) -> Posix:
+    (folder / name).mkdir(exist_ok=True)
+    return Posix(name, directory=str(folder / name), **options)
+
+
+def copies(folder: Path, names: str = "ab") -> list[Translator]:
+    return [posix(folder, name) for name in names]
+
+
+STACKS = {
+    "a brick": lambda folder: posix(folder, "a"),
+    "a brick with a sidecar": lambda folder: posix(folder, "a", metadata="sidecar"),
+    "a mirror": lambda folder: Afr("mirror", copies(folder)),
+    "a mirror of mirrors": lambda folder: Afr("m", [Afr("n", copies(folder)), Afr("o", copies(folder, "cd"))]),
+    "a union": lambda folder: Unify("all", copies(folder), namespace=posix(folder, "names")),
+    "a union of mirrors": lambda folder: Unify(
+        "all", [Afr("m", copies(folder)), Afr("n", copies(folder, "cd"))], namespace=posix(folder, "names")
+    ),
+}
+
+
+@attrs.define
+class Counted:
+    """How many lookups have reached the top node."""
+
+    count: int = 0
+
+    @classmethod
+    def on(cls, top: Translator) -> "Counted":
+        counted, lookup = cls(), top.lookup
+
+        def looked_up(*args: Any) -> Any:
+            counted.count += 1
+            return lookup(*args)
+
+        top.__dict__["lookup"] = looked_up
+        return counted
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("stack", STACKS)
+async def test_a_path_that_was_walked_once_is_looked_up_no_more(stack: str, tmp_path: Path) -> None:
+    async with volgraph.open(STACKS[stack](tmp_path)) as vol:
+        await vol.makedirs(DEEP)
+        await vol.write_bytes(f"{DEEP}/x", b"x")
+        await vol.stat(f"{DEEP}/x")
+        lookups = Counted.on(vol.graph.top)
+        for _ in range(3):
+            assert (await vol.stat(f"{DEEP}/x")).st_size == 1
+            assert await vol.read_bytes(f"{DEEP}/x") == b"x"
+            await vol.rename(f"{DEEP}/x", f"{DEEP}/y")
+            assert not await vol.exists(f"{DEEP}/x")
+            await vol.rename(f"{DEEP}/y", f"{DEEP}/x")
+            assert (await vol.stat(DEEP)).st_nlink == 2
+        assert lookups.count == 0
+
+
+@pytest.mark.anyio
+async def test_a_volume_that_cannot_be_changed_tells_at_once_too(tmp_path: Path) -> None:
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a" / "x").write_bytes(b"x")
+    async with volgraph.open(ReadOnly("r", [posix(tmp_path, "a")])) as vol:
+        await vol.stat("/x")  # now it has a gfid
+        await vol.stat("/x")
+        lookups = Counted.on(vol.graph.top)
+        assert await vol.read_bytes("/x") == b"x"
+        assert lookups.count == 0
+
+
+@pytest.mark.anyio
+@pytest.mark.skipif("xattr" not in MODES, reason="NOT RUN: GlusterFS's brick format (needs root)")
+async def test_the_times_of_glusterfs_clients_are_told_at_once_too(tmp_path: Path) -> None:
+    brick = posix(tmp_path, "a", metadata="xattr")
+    os.setxattr(tmp_path / "a", KEY, Times(10**18, 10**18, 10**18).packed())
+    async with volgraph.open(brick) as vol:
+        assert (await vol.stat("/")).st_mtime_ns == 10**18
+        making = Call(xdata={"gfid-req": vol.graph.seams.new_gfid()}, stamp_ns=2 * 10**18, stamp_flags=Stamp.ALL)
+        await brick.mknod(making, Loc(parent=ROOT_GFID, name=b"x"), 0o100644, 0, 0)
+        await vol.stat("/x")
+        lookups = Counted.on(brick)
+        assert (await vol.stat("/x")).st_mtime_ns == 2 * 10**18
+        assert lookups.count == 0
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("stack", STACKS)
+async def test_a_folder_that_moves_takes_its_names_along(stack: str, tmp_path: Path) -> None:
+    async with volgraph.open(STACKS[stack](tmp_path)) as vol:
+        await vol.makedirs("/a/b/c")
+        await vol.write_bytes("/a/b/c/x", b"old")
+        await vol.stat("/a/b/c/x")
+        await vol.rename("/a/b", "/z")
+        assert not await vol.exists("/a/b/c/x")
+        assert await vol.read_bytes("/z/c/x") == b"old"
+        await vol.makedirs("/a/b/c")
+        assert not await vol.exists("/a/b/c/x")
+        await vol.write_bytes("/a/b/c/x", b"new")
+        await vol.unlink("/z/c/x")
+        await vol.rmdir("/z/c")
+        await vol.symlink("/a/b/c", "/z/c")
+        assert await vol.read_bytes("/z/c/x") == b"new"
+
+
+# --- a copy goes and comes, and is healed -----------------------------------------------------------------------------
+
+
+@pytest.mark.anyio
+async def test_a_heal_between_two_calls(tmp_path: Path) -> None:
+    a, b = copies(tmp_path)
+    assert isinstance(b, Posix)
+    async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as vol:
+        await vol.mkdir("/d")
+        for name in ("written", "removed", "moved"):
+            await vol.write_bytes(f"/d/{name}", b"old")
+            await vol.stat(f"/d/{name}")
+        b.go_down("away")
+        await vol.write_bytes("/d/written", b"new!")
+        await vol.unlink("/d/removed")
+        await vol.rename("/d/moved", "/d/there")
+
+        async def check() -> None:
+            for _ in range(4):
+                assert await vol.read_bytes("/d/written") == b"new!"
+                assert not await vol.exists("/d/removed")
+                assert not await vol.exists("/d/moved")
+                assert (await vol.stat("/d/there")).st_size == 3
+
+        await check()
+        b.check_passed()
+        await check()
+        assert (await vol.heal()).clean
+        await check()
+        lookups = Counted.on(vol.graph.top)
+        await check()
+        assert lookups.count == 0
+
+
+# --- ordinary users ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("copy", ["ab", "a"])
+def test_a_folder_that_may_not_be_searched(copy: str) -> None:
+    """Of an ordinary user's bricks: the kernel checks each directory on the way."""
+
+    async def main(folder: Path) -> list[int]:
+        found = []
+        async with volgraph.open(Afr("mirror", copies(folder, copy))) as vol:
+            await vol.makedirs("/a/b/c")
+            await vol.write_bytes("/a/b/c/x", b"x")
+            await vol.stat("/a/b/c/x")
+            for closed in ("/a/b/c", "/a/b", "/a"):
+                await vol.chmod(closed, 0o600)
+                for ask in (vol.stat, vol.read_bytes, vol.unlink):
+                    try:
+                        await ask("/a/b/c/x")
+                    except OSError as error:
+                        found.append(error.errno or 0)
+                await vol.chmod(closed, 0o700)
+                await vol.stat("/a/b/c/x")
+        return found
+
+    with users_folder() as folder:
+        told = in_a_process_of_its_own(lambda: str(anyio.run(main, folder)))
+    assert told == str([errno.EACCES] * 9)
+
+
+# --- many tasks at once -----------------------------------------------------------------------------------------------
+
+
+class Checked(Afr):
+    """Each answer that is told at once is compared with that of a lookup at the same moment."""
+
+    answers = 0
+
+    def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
+        found = super().glance(call, loc, path)
+        if found is not None:
+            place = Loc(parent=loc.parent, name=loc.name) if loc.name else loc
+            looking: Any = Afr.lookup(self, call, place)
+            there = NO_OBJECT
+            try:
+                looking.send(None)
+            except StopIteration as done:
+                there = done.value.iatt
+            except FileNotFoundError:
+                pass
+            else:
+                looking.close()  # it waits for something, and others may change the name meanwhile
+                return found
+            assert (there.gfid, there.size) == (found.gfid, found.size), path
+            Checked.answers += 1
+        return found
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_many_tasks_of_which_some_are_cancelled(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("volgraph.caller.FOPS_BEFORE_YIELD", 1)
+    before = Checked.answers
+    paths = [f"/{a}{b}" for a in ("", "d/", "e/", "d/f/") for b in ("x", "y", "f")]
+    a, b = copies(tmp_path)
+    assert isinstance(b, Posix)
+
+    async def work(vol: volgraph.Volume, rng: random.Random) -> None:
+        for _ in range(60):
+            one, other = rng.sample(paths, 2)
+            call = rng.choice((vol.stat, vol.stat, vol.read_bytes, vol.unlink, vol.mkdir, vol.rmdir, None, vol.rename))
+            with suppress(OSError), anyio.CancelScope() as scope:
+                if rng.random() < 0.3:
+                    testing.time.loop.call_later(0, scope.cancel)
+                if call is None:
+                    await vol.write_bytes(one, b"x" * rng.randrange(9))
+                else:
+                    await call(*((one, other) if call == vol.rename else (one,)))  # type: ignore[operator]
+            if rng.random() < 0.02:
+                b.go_down("away")
+            elif b.absent and rng.random() < 0.3:
+                b.check_passed()
+                await anyio.sleep(rng.random() * 3)
+
+    async def main() -> None:
+        async with volgraph.open(Checked("mirror", [a, b]), seams=testing.simulated(seed)) as vol:
+            async with anyio.create_task_group() as group:
+                for number in range(5):
+                    group.start_soon(work, vol, random.Random(f"{seed}/{number}"))
+            if b.absent:
+                b.check_passed()
+            await anyio.sleep(60)
+            for path in paths:  # no name stays unknown because a caller was cancelled
+                await vol.exists(path)
+            lookups = Counted.on(vol.graph.top)
+            for path in paths:
+                if await vol.exists(os.path.dirname(path)):
+                    await vol.exists(path)
+            assert lookups.count == 0
+
+    testing.run(main, seed=seed)
+    assert Checked.answers > before + 100
+
+
+# --- servers ----------------------------------------------------------------------------------------------------------
+
+
+@asynccontextmanager
+async def served(clients: int = 1, seed: int = 1) -> AsyncIterator[list[volgraph.Volume]]:
+    """Clients of a mirror of two served bricks. Each message takes a second."""
+    network = testing.SimNetwork(seed, delay=(1.0, 1.0))
+    server = Server("server", (Memory("a"), Memory("b")), listen_port=1, auth={"a": "*", "b": "*"})
+    async with AsyncExitStack() as opened:
+        await opened.enter_async_context(Graph(server, testing.simulated(seed, "server", network)))
+        volumes = []
+        for number in range(clients):
+            children = [Client(f"to-{n}", remote_host="server", remote_port=1, remote_subvolume=n) for n in "ab"]
+            seams = testing.simulated(seed, f"client-{number}", network)
+            opening = volgraph.open(Afr("mirror", children), seams=seams, wait=100)
+            volumes.append(await opened.enter_async_context(opening))
+        yield volumes
+
+
+class Far(Translator):
+    """Each answer takes a second."""
+
+    remote = True
+
+    async def relay(self, fop: Any, *args: Any, **kwargs: Any) -> Any:
+        await anyio.sleep(1)
+        return await super().relay(fop, *args, **kwargs)
+
+
+def test_a_path_costs_one_round_to_a_server_however_deep_it_is() -> None:
+    async def main() -> list[float]:
+        async with volgraph.open(Afr("mirror", [Far("a", [Memory("m")]), Far("b", [Memory("n")])]), wait=60) as vol:
+            await vol.makedirs(DEEP)
+            await vol.write_bytes(f"{DEEP}/x", b"x")
+            await anyio.sleep(5)
+            took = []
+            for path in ("/1", DEEP, f"{DEEP}/x", f"{DEEP}/free"):
+                await vol.exists(path)
+                began = anyio.current_time()
+                await vol.exists(path)
+                took.append(anyio.current_time() - began)
+            return took
+
+    assert testing.run(main, seed=1).value == [1, 1, 1, 1]
+
+
+def test_a_rename_looks_for_both_paths_at_the_same_time() -> None:
+    async def main() -> float:
+        async with volgraph.open(Far("a", [Memory("m")]), wait=60) as vol:
+            await vol.makedirs(DEEP)
+            await vol.write_bytes("/x", b"x")
+            await vol.exists(DEEP)
+            began = anyio.current_time()
+            await vol.rename("/x", f"{DEEP}/x")
+            return anyio.current_time() - began
+
+    assert testing.run(main, seed=1).value == 2
+
+
+def test_what_another_client_has_moved_is_found_by_one_name_after_the_other() -> None:
+    async def main() -> None:
+        async with served(clients=2) as [vol, other]:
+            await vol.makedirs("/a/b/c")
+            await vol.write_bytes("/a/b/c/x", b"old")
+            await other.rename("/a/b", "/z")
+            assert not await vol.exists("/a/b/c/x")
+            assert await vol.read_bytes("/z/c/x") == b"old"
+            await other.makedirs("/a/b/c")
+            await other.write_bytes("/a/b/c/x", b"new")
+            assert await vol.read_bytes("/a/b/c/x") == b"new"
+            assert await vol.read_bytes("/z/c/x") == b"old"
+
+    testing.run(main, seed=1)

@@ -1,0 +1,58 @@
+"""Of several clients that give one file the same new name, one succeeds. That is how workers claim the jobs of a
+queue."""
+
+from functools import partial
+from random import Random
+
+import anyio
+import anyio.lowlevel
+import pytest
+
+import volgraph
+from tests.support.cluster.unify_bench import Gate
+from volgraph import testing
+from volgraph.graph import ROOT_GFID, Call, Loc
+from volgraph.translators import Afr, Distribute, Memory, Unify
+
+STACKS = {
+    "afr": partial(Afr, "top"),
+    "distribute": partial(Distribute, "top"),
+    "unify": lambda gates: Unify("top", gates[1:], namespace=gates[0]),
+}
+
+
+async def by_path(vol, job):
+    await vol.rename(job, f"{job}-done")
+
+
+async def by_fop(vol, job):
+    """As the mount, and the clients of a server, ask for it."""
+    await vol.graph.top.rename(Call(), *(Loc(parent=ROOT_GFID, name=name.encode()) for name in (job, f"{job}-done")))
+
+
+@pytest.mark.parametrize("rename", [by_path, by_fop])
+@pytest.mark.parametrize("stack", STACKS)
+def test_one_worker_gets_each_job(stack, rename):
+    async def claim(vol, job, turns, claimed):
+        for _ in range(turns):
+            await anyio.lowlevel.checkpoint()
+        try:
+            await rename(vol, job)
+            claimed.append(job)
+        except FileNotFoundError:
+            pass
+
+    async def main():
+        gates, chance, claimed = [Gate(f"c{n}", (Memory(f"m{n}"),)) for n in range(3)], Random(1), []
+        async with volgraph.open(STACKS[stack](gates), seams=testing.simulated(1)) as vol:
+            for number, gate in enumerate(gates):
+                gate.dither = Random(number)
+            for job in jobs:
+                await vol.write_bytes(job, b"work")
+                async with anyio.create_task_group() as workers:
+                    for _ in range(8):
+                        workers.start_soon(claim, vol, job, chance.randrange(150), claimed)
+        return claimed
+
+    jobs = [f"job-{number}" for number in range(25)]
+    assert testing.run(main, seed=1).value == jobs

@@ -1,0 +1,251 @@
+"""heal, pending and status of a volume: the names that a copy has missed, before and after a heal."""
+
+import errno
+from collections.abc import Awaitable, Callable
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+import anyio
+import anyio.lowlevel
+import attrs
+import pytest
+
+import volgraph
+from volgraph import Translator, Volume, fail
+from volgraph.graph import ChildDown, ChildUp
+from volgraph.healing import accept
+from volgraph.translators import Afr, Memory, Posix
+from volgraph.translators.cluster.afr.healing import crawl
+from volgraph.translators.storage.memory import MemoryStore
+
+pytestmark = pytest.mark.anyio
+
+R = TypeVar("R")
+P = ParamSpec("P")
+
+
+@attrs.define(eq=False)
+class Switch(Translator):
+    """Cuts its child off, and puts it back. As with a connection, what was locked over it is given back."""
+
+    off: bool = attrs.field(default=False, init=False)
+    _clients: set[str] = attrs.field(factory=set, init=False)
+
+    async def rested(self) -> None:
+        """When nothing is kept for changes to come: what goes now leaves no mark of a change that may be under way."""
+        for afr in reversed(self.graph.find(Afr)):
+            await afr.rest()
+
+    def turn(self, off: bool) -> None:
+        self.off = off
+        for client in sorted(self._clients) if off else ():
+            self.child.disconnect(client)
+        self.rise(ChildDown(self, "switched off") if off else ChildUp(self))
+
+    def relay(
+        self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[R]:
+        if self.off:
+            raise fail(errno.ENOTCONN, self.name)
+        call: Any = args[0]
+        self._clients.add(call.client)
+        return super().relay(fop, *args, **kwargs)
+
+
+def switched(name: str) -> Switch:
+    return Switch(name, (Memory(f"{name}-brick"),))
+
+
+def mirror(name: str, *children: Translator) -> Afr:
+    return Afr(name, children, self_heal_daemon=False)
+
+
+async def change_without(vol: Volume, switch: Switch) -> None:
+    """Write, make and remove names while one brick is away."""
+    await vol.makedirs("/d/gone")
+    await vol.write_bytes("/d/kept", b"old")
+    await switch.rested()
+    switch.turn(off=True)
+    await vol.write_bytes("/d/kept", b"new")
+    await vol.write_bytes("/d/more", b"more")
+    await vol.rmdir("/d/gone")
+    switch.turn(off=False)
+
+
+async def test_what_a_brick_missed_is_pending_by_name_and_then_healed(anyio_backend: str) -> None:
+    a, b = switched("a"), switched("b")
+    async with volgraph.open(mirror("m", a, b)) as vol:
+        await change_without(vol, b)
+        pending = await vol.pending()
+        status = vol.status()
+        healed = await vol.heal()
+        a.turn(off=True)  # from here on only the healed brick answers
+        on_b = {path: await vol.read_bytes(path) for path in ("/d/kept", "/d/more")}
+        names = sorted(await vol.listdir("/d"))
+
+    assert {item.path for item in pending.pending} == {b"/d", b"/d/kept", b"/d/more"}
+    assert {item.blamed for item in pending.pending} == {("b",)}
+    assert status.pending == 3
+    assert healed.clean
+    assert {item.path for item in healed.healed} >= {b"/d", b"/d/kept"}
+    assert on_b == {"/d/kept": b"new", "/d/more": b"more"}
+    assert names == ["kept", "more"]
+
+
+async def test_healing_one_path_leaves_the_others_pending(anyio_backend: str) -> None:
+    a, b = switched("a"), switched("b")
+    async with volgraph.open(mirror("m", a, b)) as vol:
+        for path in ("/one", "/two"):
+            await vol.write_bytes(path, b"old")
+        await b.rested()
+        b.turn(off=True)
+        for path in ("/one", "/two"):
+            await vol.write_bytes(path, b"new")
+        b.turn(off=False)
+        await vol.heal("/one")
+        pending = await vol.pending()
+
+    assert [item.path for item in pending.pending] == [b"/two"]
+
+
+async def test_a_child_that_is_away_leaves_its_part_pending(anyio_backend: str) -> None:
+    a, b = switched("a"), switched("b")
+    async with volgraph.open(mirror("m", a, b)) as vol:
+        await change_without(vol, b)
+        b.turn(off=True)
+        report = await vol.heal()
+
+    assert not report.clean
+    assert {item.path for item in report.pending} == {b"/d", b"/d/kept", b"/d/more"}
+
+
+async def test_a_mirror_of_mirrors_is_healed_at_every_level(anyio_backend: str) -> None:
+    switches = [switched(name) for name in "abcd"]
+    a, b, c, d = switches
+    left, right = mirror("left", a, b), mirror("right", c, d)
+    top = Afr("top", (left, right), self_heal_daemon=False, known_children=False)
+    async with volgraph.open(top) as vol:
+        await vol.write_bytes("/f", b"old")
+        b.turn(off=True)
+        await vol.write_bytes("/f", b"newer")
+        for switch in (c, d):
+            switch.turn(off=True)
+        await vol.write_bytes("/f", b"newest")
+        for switch in (b, c, d):
+            switch.turn(off=False)
+        report = await vol.heal()
+        copies = []
+        for kept in switches:
+            for switch in switches:
+                switch.turn(off=switch is not kept)
+            copies.append(await vol.read_bytes("/f"))
+
+    assert report.clean
+    assert copies == [b"newest"] * 4
+
+
+async def test_a_volume_without_replication_has_nothing_to_heal(anyio_backend: str) -> None:
+    async with volgraph.open(Memory("m")) as vol:
+        assert (await vol.heal(full=True)).clean
+        assert (await vol.pending()).clean
+        assert vol.status().pending is None
+
+
+async def test_each_object_is_told_with_its_path_as_soon_as_it_is_healed() -> None:
+    switches = [switched(name) for name in "ab"]
+    async with volgraph.open(mirror("m", *switches)) as vol:
+        await switches[1].rested()
+        switches[1].turn(off=True)
+        await vol.makedirs("/d/e")
+        for name in ("x", "y", "z"):
+            await vol.write_bytes(f"/d/e/{name}", b"missed")
+        await vol.write_bytes("/top", b"missed")
+        await switches[0].rested()
+        switches[1].turn(off=False)
+        told = list[tuple[bytes | None, bool]]()
+
+        def progress(report: Any) -> None:
+            told.extend((item.path, switches[1].child.image() == switches[0].child.image()) for item in report.items)
+
+        report = await vol.heal(progress=progress)
+
+    assert sorted(path for path, _ in told) == sorted(item.path for item in report.healed)
+    assert {path for path, _ in told} == {b"/", b"/d", b"/d/e", b"/d/e/x", b"/d/e/y", b"/d/e/z", b"/top"}
+    assert not told[0][1]  # there was more to heal
+
+
+@pytest.mark.both_loops
+async def test_what_the_background_healer_mends_meanwhile_counts_as_healed(anyio_backend: str) -> None:
+    a, b = switched("a"), switched("b")
+    top = Afr("m", (a, b))
+    async with volgraph.open(top) as vol:
+        await vol.write_bytes("/0", b"text")
+        await b.rested()
+        b.turn(off=True)
+        for number in range(20):
+            await vol.write_bytes(f"/{number}", b"new text")
+        b.turn(off=False)
+        while top.crawler.at_work is None:
+            await anyio.lowlevel.checkpoint()
+        report = await vol.heal()
+        again = await vol.heal()
+
+    assert {f"/{number}" for number in range(20)} <= {str(item.path) for item in report.healed}
+    assert again.healed == []
+
+
+async def test_a_rate_is_a_number_of_bytes(anyio_backend: str) -> None:
+    async with volgraph.open(mirror("m", Memory("a"), Memory("b"))) as vol:
+        for wrong in (0, -1, float("nan")):
+            with pytest.raises(OSError, match="write a number of bytes above 0"):
+                await vol.heal(rate=wrong)
+
+
+async def test_what_the_healer_in_the_background_does_for_an_accepted_copy_is_in_the_report() -> None:
+    """A command accepts the copy first, and asks for a heal a moment later."""
+    full, new = MemoryStore(), MemoryStore()
+    async with volgraph.open(Afr("m", [Memory("a", store=full), Memory("b")])) as vol:
+        await vol.write_bytes("/x", b"text")
+    async with volgraph.open(Afr("m", [Memory("a", store=full), Memory("b", store=new)])) as vol:
+        await accept(vol.graph, "b")
+        (afr,) = vol.graph.find(Afr)
+        await afr.crawler.rest()
+        assert "/x" in new.image()
+        report = await vol.heal(verify=True)
+        assert {str(item.path) for item in report.healed} == {"/", "/x"}
+        assert not (await vol.heal(verify=True)).healed
+
+
+async def test_what_a_notebook_shows_of_a_volume_is_short(anyio_backend: str) -> None:
+    async with volgraph.open(Afr("mirror", [Memory("a"), Switch("far", (Memory("b"),))])) as vol:
+        vol.graph.node("far").turn(True)
+        status, report = vol.status(), await vol.heal()
+
+    assert repr(status) == "<mirror up: a up, far down (b up)>"
+    assert len(str(status).splitlines()) == 4
+    assert repr(report) == "<HealReport: 0 healed, 0 pending, 0 in conflict, 0 failed>"
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("failures", [1, 1000])
+async def test_what_a_comparison_could_not_heal_is_not_forgotten_in_the_next_round(tmp_path, monkeypatch, failures):
+    """No mark tells of it. There is a next round because something else was healed."""
+    heal_object, left = crawl.heal_object, [failures]
+
+    async def failing(healing, found):
+        if healing.gfid.ino == folder and left[0]:
+            left[0] -= 1
+            raise OSError(errno.EIO, "the disk hesitates")
+        return await heal_object(healing, found)
+
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    disks = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
+    async with volgraph.open(Afr("mirror", disks, self_heal_daemon=False)) as vol:
+        await vol.mkdir("/folder")
+        folder = (await vol.stat("/folder")).st_ino
+        for path in ("a/new", "a/folder/new"):
+            (tmp_path / path).write_bytes(b"by hand")
+        monkeypatch.setattr(crawl, "heal_object", failing)
+        report = await vol.heal(verify=True)
+    assert (tmp_path / "b/new").exists()
+    assert report.clean == (tmp_path / "b/folder/new").exists() == (failures == 1)

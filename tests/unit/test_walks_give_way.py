@@ -1,0 +1,52 @@
+"""A large tree of local bricks is walked while others work: bricks that answer at once must not keep them waiting."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import anyio
+import anyio.lowlevel
+import pytest
+
+import volgraph
+from volgraph import Volume
+from volgraph.graph import Gfid
+from volgraph.healing.copies import paths_of
+from volgraph.translators import Afr, Memory
+
+DIRECTORIES = 200
+
+
+async def names(volume: Volume) -> object:
+    return await paths_of(volume.graph, {Gfid(bytes(15) + b"\x07")})
+
+
+async def objects(volume: Volume) -> object:
+    return await volume.graph.find(Afr)[0].crawler.candidates(True)
+
+
+async def conflicts(volume: Volume) -> object:
+    return await volume.pending()
+
+
+@pytest.mark.both_loops
+@pytest.mark.anyio
+@pytest.mark.parametrize("walk", [names, objects, conflicts])
+async def test_others_have_their_turn_in_every_directory(walk: Callable[[Volume], Awaitable[object]]) -> None:
+    async with volgraph.open(Afr("mirror", (Memory("a"), Memory("b")))) as volume:
+        for number in range(DIRECTORIES):
+            await volume.mkdir(f"/{number}")
+        turns = 0
+
+        async def count_turns() -> None:
+            nonlocal turns
+            while True:
+                await anyio.lowlevel.checkpoint()
+                turns += 1
+
+        async with anyio.create_task_group() as others:
+            others.start_soon(count_turns)
+            await anyio.lowlevel.checkpoint()
+            await walk(volume)
+            others.cancel_scope.cancel()
+        assert turns >= DIRECTORIES

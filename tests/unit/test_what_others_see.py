@@ -1,0 +1,78 @@
+"""What a program reads while another one replaces a table."""
+
+from contextlib import closing
+
+import pytest
+
+from tests.support.attaching.scene import mirror
+from volgraph.fsspec import VolumeFileSystem
+
+
+@pytest.fixture
+def spec(tmp_path):
+    return mirror(tmp_path)
+
+
+@pytest.fixture
+def fs(spec):
+    with closing(VolumeFileSystem(spec, skip_instance_cache=True)) as opened:
+        yield opened
+
+
+def test_a_glob_finds_nothing_that_a_killed_transaction_has_left_unless_it_asks_for_dots(fs):
+    held, removed = "/d/2026/.a.csv.dcf9057d5cca", "/d/.2025.0123456789ab.removed"
+    fs.pipe({"/d/2026/a.csv": b"1", "/d/2026/.profile": b"2", held: b"3", f"{removed}/a.csv": b"4"})
+
+    assert fs.glob("/d/2026/*") == list(fs.glob("/d/2026/*", detail=True)) == ["/d/2026/.profile", "/d/2026/a.csv"]
+    assert fs.glob("/d/*/*.csv") == fs.glob("/d/**/*.csv") == ["/d/2026/a.csv"]
+    assert fs.glob("/d/2026/.a*") == fs.glob(held) == [held]
+    assert fs.glob(f"{removed}/*") == [f"{removed}/a.csv"]
+
+
+def test_a_transaction_removes_by_a_pattern_what_it_has_written(fs):
+    fs.pipe("/d/old", b"1")
+    with fs.transaction:
+        fs.pipe("/d/new", b"2")
+        fs.rm("/d/*")
+
+    assert fs.ls("/d") == []
+
+
+@pytest.mark.parametrize("target", ["../a.csv", "/a.csv", "other"])
+def test_a_transaction_writes_the_file_behind_a_symlink(fs, target):
+    fs.pipe("/a.csv", b"old")
+    fs.mkdir("/links")
+    fs.volume.symlink("../a.csv", "/links/other")
+    fs.volume.symlink(target, "/links/newest.csv")
+    with fs.transaction:
+        fs.pipe("/links/newest.csv", b"new")
+
+    assert fs.cat("/a.csv") == b"new"
+    assert sorted(fs.volume.listdir("/links")) == ["newest.csv", "other"]
+    assert fs.islink("/links/newest.csv")
+
+
+@pytest.mark.parametrize("comes", [True, False], ids=["another takes its place", "its place is empty"])
+@pytest.mark.parametrize("moment", ["/t", "/t/c=1"])
+def test_pyarrow_lists_no_part_of_a_table_that_is_moved_meanwhile(fs, monkeypatch, moment, comes):
+    arrow = pytest.importorskip("pyarrow.fs")
+    fs.pipe({"/t/c=0/old": b"", "/t/c=1/old": b"", "/new/c=2/new": b""})
+    real = fs._ls
+
+    async def moved_first(path, **how):
+        if path == moment and await fs._exists("/new") and not await fs._exists("/old"):
+            await fs._mv("/t", "/old")
+            if comes:
+                await fs._mv("/new", "/t")
+        return await real(path, **how)
+
+    def files():
+        found = arrow.PyFileSystem(arrow.FSSpecHandler(fs)).get_file_info(arrow.FileSelector("/t", recursive=True))
+        return [each.path for each in found if each.is_file]
+
+    monkeypatch.setattr(fs, "_ls", moved_first)
+    if comes:
+        assert files() == ["/t/c=2/new"]
+    else:
+        with pytest.raises(FileNotFoundError):
+            files()

@@ -1,0 +1,117 @@
+"""Two copies that are up in turns. A program never reads the older one once it has seen a newer state."""
+
+import errno
+
+import anyio
+import pytest
+
+from tests.support.cluster.bench import Bench, afr_of, clients, healed, mirror
+from tests.support.cluster.lock_play import in_virtual_time
+from volgraph.graph import State, fail
+
+pytestmark = pytest.mark.anyio
+
+
+async def change_without(bench: Bench, child: int) -> None:
+    with bench.without(child):
+        await bench.write("doc", b"new")
+
+
+async def test_the_older_copy_alone_is_not_read_and_the_error_names_the_other_one() -> None:
+    async with mirror(self_heal_daemon=True) as bench:
+        await bench.write("doc", b"old")
+        bench.switches[1].turn(False)
+        await bench.write("doc", b"new")
+        bench.switches[0].turn(False)
+        bench.switches[1].turn(True)
+
+        with pytest.raises(OSError) as refused:
+            await bench.read("doc")
+        assert refused.value.errno == errno.ENOTCONN
+        assert "b1 misses changes that b0 has: bring that back" in bench.top.down_reason
+
+        bench.switches[0].turn(True)
+        assert await bench.read("doc") == b"new"
+
+
+async def test_the_older_copy_serves_again_when_a_person_has_given_up_the_newer_one() -> None:
+    async with mirror(self_heal_daemon=True) as bench:
+        await bench.write("doc", b"old")
+        bench.switches[1].turn(False)
+        await bench.write("doc", b"new")
+        bench.switches[0].turn(False)
+        bench.switches[1].turn(True)
+        await afr_of(bench).take_out("b0")
+
+        assert await bench.read("doc") == b"old"
+
+
+async def test_after_a_heal_either_copy_may_serve_alone() -> None:
+    async with mirror(self_heal_daemon=True) as bench:
+        await bench.write("doc", b"old")
+        await change_without(bench, 1)
+        await healed(bench)
+        bench.switches[0].turn(False)
+
+        assert bench.top.state is State.UP
+        assert await bench.read("doc") == b"new"
+
+
+@pytest.mark.both_loops
+@in_virtual_time
+async def test_a_copy_that_another_program_has_healed_may_serve_alone() -> None:
+    """This program has not come to heal it, as the other one was at work."""
+    async with clients(self_heal_daemon=True) as (one, other):
+        await anyio.sleep(5)
+        afr_of(one).self_heal_daemon = afr_of(other).self_heal_daemon = False  # from now on
+        await one.write("doc", b"old")
+        await change_without(one, 1)
+        await anyio.sleep(5)
+        one.switches[0].turn(False)
+        assert one.top.state is State.DOWN
+        one.switches[0].turn(True)
+
+        assert (await afr_of(other).heal()).clean
+        await anyio.sleep(5)
+        one.switches[0].turn(False)
+        assert one.top.state is State.UP
+        assert await one.read("doc") == b"new"
+
+
+@pytest.mark.parametrize("fop", ["finodelk", "fxattrop", "writev"])
+async def test_a_copy_that_refused_a_change_while_it_was_up_is_not_read_alone(fop: str) -> None:
+    """Whatever it refused: the lock, the mark before the change, or the bytes."""
+    async with mirror(self_heal_daemon=True) as bench:
+        fd = await bench.create("doc")
+        await bench.top.writev(bench.call, fd, b"old", 0)
+        await bench.top.flush(bench.call, fd)
+        await afr_of(bench).rest()
+        bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == fop else None
+        await bench.top.writev(bench.call, fd, b"new", 0)
+        bench.switches[1].refuse = lambda name, args: None
+        bench.switches[0].turn(False)
+
+        with pytest.raises(OSError, match=r"too few children are up|only a part"):
+            await bench.read("doc")
+        with pytest.raises(OSError, match=r"too few children are up|only a part"):
+            await bench.top.writev(bench.call, fd, b"!", 0)
+
+        bench.switches[0].turn(True)
+        assert await bench.read("doc") == b"new"
+
+
+async def test_a_copy_that_ran_full_in_one_file_serves_the_others_alone() -> None:
+    """It misses the later writes, too, and knows of itself that it has only a part."""
+    async with mirror(self_heal_daemon=True) as bench:
+        await bench.write("doc", b"whole")
+        fd = await bench.create("video")
+        bench.switches[1].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
+        for offset in range(3):
+            await bench.top.writev(bench.call, fd, b"x", offset)
+        await bench.top.flush(bench.call, fd)
+        await afr_of(bench).rest()
+        bench.switches[0].turn(False)
+
+        assert await bench.read("doc") == b"whole"
+        with pytest.raises(OSError, match="only a part"):
+            await bench.read("video")

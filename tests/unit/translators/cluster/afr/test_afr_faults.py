@@ -1,0 +1,119 @@
+"""A fault of the healer itself is told, and ends neither the heal of other objects nor the program."""
+
+from __future__ import annotations
+
+import errno
+import logging
+from collections.abc import Callable
+from typing import Any
+
+import anyio
+import pytest
+
+from tests.support.cluster.bench import afr_of, healed, mirror
+from volgraph.graph import Gfid, State
+from volgraph.translators.cluster.afr.changelog import Kind
+from volgraph.translators.cluster.afr.healing import crawl, one_object
+from volgraph.translators.cluster.afr.healing.healing import Healing
+
+pytestmark = pytest.mark.anyio
+
+LINE = "a fault of volgraph: KeyError at test_afr_faults.py:"
+
+
+class Faulty:
+    """The step that heals bytes, with a fault in one file."""
+
+    def __init__(self) -> None:
+        self.gfid: Gfid | None = None
+
+    async def __call__(self, healing: Healing, found: Callable[[Gfid], None]) -> bool:
+        if healing.gfid == self.gfid:
+            return bool({}[0])  # type: ignore[index]
+        return await one_object.heal_data(healing, found)
+
+
+@pytest.fixture
+def faulty(monkeypatch: pytest.MonkeyPatch) -> Faulty:
+    step = Faulty()
+    monkeypatch.setitem(one_object.HEALERS, Kind.DATA, step)
+    return step
+
+
+@pytest.mark.both_loops
+async def test_the_background_healer_goes_on_and_tries_again_later(
+    faulty: Faulty, faults: list[logging.LogRecord]
+) -> None:
+    async with mirror(self_heal_daemon=True) as bench:
+        afr = afr_of(bench)
+        afr.crawler.pause = 0.05
+        for name in "fg":
+            await bench.write(name, b"old" * 30_000)
+        faulty.gfid = (await bench.find("f")).gfid
+        with bench.without(1):
+            for name in "fg":
+                await bench.write(name, b"new" * 30_000)
+        with anyio.fail_after(10):
+            while not afr.crawler.trouble:
+                await bench.graph.next_change()
+        assert f"the healer has met: {LINE}" in afr.health
+        assert bench.bricks[1].image()["/g"].content == b"new" * 30_000
+        assert await bench.read("f") == b"new" * 30_000
+        assert afr.state is State.UP
+        faulty.gfid = None
+        with anyio.fail_after(10):
+            while afr.crawler.trouble:
+                await bench.graph.next_change()
+        await healed(bench)
+    assert sum(record.exc_info is not None for record in faults) == 1  # the traceback stands in the log once
+    faults.clear()
+
+
+async def test_a_heal_that_a_person_asks_for_reports_the_object(
+    faulty: Faulty, faults: list[logging.LogRecord]
+) -> None:
+    async with mirror() as bench:
+        await bench.write("f", b"old" * 30_000)
+        faulty.gfid = (await bench.find("f")).gfid
+        with bench.without(1):
+            await bench.write("f", b"new" * 30_000)
+        report = await afr_of(bench).heal()
+        assert [(item.gfid, item.reason.startswith(LINE)) for item in report.failed] == [(faulty.gfid, True)]
+        faulty.gfid = None
+        await healed(bench)
+    faults.clear()
+
+
+async def test_a_batch_with_a_fault_is_healed_one_by_one(
+    monkeypatch: pytest.MonkeyPatch, faults: list[logging.LogRecord]
+) -> None:
+    async def fails(afr: object, run: object, waiting: dict[Gfid, None]) -> None:
+        waiting.clear()
+        raise KeyError(0)
+
+    monkeypatch.setattr(crawl, "heal_many", fails)
+    async with mirror() as bench:
+        with bench.without(1):
+            for name in "fgh":
+                await bench.write(name, b"new")
+        await healed(bench)
+    assert faults
+    faults.clear()
+
+
+async def test_a_fault_outside_of_an_object_is_an_error_of_the_heal(
+    monkeypatch: pytest.MonkeyPatch, faults: list[logging.LogRecord]
+) -> None:
+    async def fails(*args: Any) -> None:
+        raise KeyError(0)
+
+    async with mirror() as bench:
+        with monkeypatch.context() as planted:
+            planted.setattr(crawl, "index_of", fails)
+            with pytest.raises(OSError, match=LINE) as caught:
+                await afr_of(bench).heal()
+            assert caught.value.errno == errno.EIO
+            assert LINE in afr_of(bench).health
+        await healed(bench)
+        assert LINE not in afr_of(bench).health
+    faults.clear()

@@ -1,0 +1,91 @@
+"""A copy that was forgotten comes back. It may have newer files: which version counts, a person decides."""
+
+from __future__ import annotations
+
+import errno
+
+import pytest
+
+from tests.support.cluster.bench import afr_of
+from tests.support.cluster.identity_bench import filled, mirror, used
+from volgraph.graph import State
+from volgraph.translators.cluster.afr.healing.resolving import Policy
+from volgraph.translators.storage.memory import MemoryStore
+
+pytestmark = pytest.mark.anyio
+
+NEWER = b"newer, and acknowledged"
+
+
+async def with_a_newer_copy_forgotten() -> list[MemoryStore]:
+    """Three disks. b1 misses changes; then b2 is lost and b0 is away, and a person forgets b0 and replaces b2."""
+    stores = await used(3)
+    async with mirror(stores) as bench:
+        for name in ("d/same", "d/gone", "d/again"):
+            await bench.write(name, b"old")
+        with bench.without(1):
+            await bench.write("d/f", NEWER)
+            await bench.write("d/new", NEWER)
+            await bench.unlink("d/gone")
+            await bench.unlink("d/again")
+            await bench.write("d/again", NEWER)
+    stores[2] = MemoryStore()
+    async with mirror(stores, off=[0]) as bench:
+        await afr_of(bench).take_out("b0")
+    return stores
+
+
+async def test_what_a_forgotten_copy_knew_better_is_a_conflict_and_never_overwritten() -> None:
+    stores = await with_a_newer_copy_forgotten()
+    async with mirror(stores) as bench:
+        afr = afr_of(bench)
+        assert afr.state is State.DOWN
+        assert afr.known.reasons["b0"] == "it was forgotten and may have newer files"
+        await afr.accept("b0")
+        report = await afr.heal(full=True)
+
+        assert {
+            version.copy for item in report.split_brain for each in item.conflicts for version in each.versions
+        } == {
+            "b0",
+            "b1",
+        }
+        for name in ("d/f", "d/again"):
+            with pytest.raises(OSError) as caught:
+                await bench.read(name)
+            assert caught.value.errno == errno.EIO, "neither version is taken for the right one"
+        assert await bench.read("d/new") == NEWER
+        assert await bench.read("d/same") == await bench.read("d/gone") == b"old"
+
+        await afr.accept("b2")
+        await afr.heal(full=True)
+        report = await afr.heal(full=True, policy=Policy("largest"))
+        assert report.clean, report
+        assert await bench.read("d/f") == await bench.read("d/again") == NEWER
+        assert bench.images_equal()
+
+
+async def test_an_empty_copy_on_a_new_disk_is_no_version_of_a_conflict() -> None:
+    """It is the newest one, and would win."""
+    stores = await with_a_newer_copy_forgotten()
+    async with mirror(stores) as bench:
+        afr = afr_of(bench)
+        await afr.accept("b0")
+        await afr.heal(full=True)
+        await afr.accept("b2")
+        report = await afr.heal(full=True)
+        versions = {version.copy for item in report.split_brain for each in item.conflicts for version in each.versions}
+        assert versions == {"b0", "b1"}
+        report = await afr.heal(full=True, policy=Policy("newest"))
+        assert report.clean, report
+        assert await bench.read("d/f") == NEWER
+
+
+async def test_a_forgotten_copy_that_knew_nothing_better_is_filled() -> None:
+    stores = await used(2)
+    async with mirror(stores, off=[1]) as bench:
+        await bench.write("d/g", b"new")
+        await afr_of(bench).take_out("b1")
+    async with mirror(stores) as bench:
+        await filled(bench, "b1")
+        assert await bench.read("d/g") == b"new"

@@ -1,0 +1,177 @@
+"""A long file is healed piece by piece, and clients have their turn in between."""
+
+from __future__ import annotations
+
+import errno
+from typing import Any
+
+import anyio
+import pytest
+
+from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, clients, healed, locks_left, mirror
+from volgraph.graph import Fd, Loc, fail
+from volgraph.translators.cluster.afr import HealReport
+from volgraph.translators.cluster.afr.healing import contents
+from volgraph.translators.cluster.afr.healing.comparing import BLOCK_BYTES
+
+pytestmark = pytest.mark.anyio
+
+PIECES = 8
+OLD = b"old " * (BLOCK_BYTES // 4) * PIECES
+
+
+@pytest.fixture
+def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Clients have their turn after every piece."""
+    monkeypatch.setattr(contents, "LOCKED_SECONDS", -1.0)
+
+
+@pytest.fixture
+def remote(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Switch, "remote", True)
+
+
+async def opened(bench: Bench) -> Fd:
+    await bench.write("f", OLD)
+    return await bench.open("f")
+
+
+async def write(bench: Bench, fd: Fd, piece: int, data: bytes = b"new") -> None:
+    await bench.top.writev(bench.call, fd, data, piece * BLOCK_BYTES)
+    await bench.top.flush(bench.call, fd)
+
+
+@pytest.mark.usefixtures("remote")
+async def test_only_the_pieces_that_differ_are_sent() -> None:
+    async with mirror() as bench:
+        fd = await opened(bench)
+        with bench.without(1):
+            await write(bench, fd, 2)
+            await write(bench, fd, 5)
+        began = bench.moment()
+        await healed(bench)
+
+        assert bench.asked_since(began)[1].count("writev") == 2
+
+
+@pytest.mark.usefixtures("remote")
+async def test_a_file_that_differs_everywhere_is_hardly_compared() -> None:
+    async with mirror() as bench:
+        fd = await opened(bench)
+        with bench.without(1):
+            await bench.top.writev(bench.call, fd, b"N" * len(OLD), 0)
+            await bench.top.flush(bench.call, fd)
+        began = bench.moment()
+        await healed(bench)
+
+        assert bench.asked_since(began)[1].count("writev") == PIECES
+        assert bench.asked_since(began)[1].count("rchecksum") < PIECES
+
+
+@pytest.mark.both_loops
+@pytest.mark.parametrize("piece", [0, 3, 7, 9], ids=["copied already", "under way", "to come", "behind the end"])
+@pytest.mark.usefixtures("hurried")
+async def test_a_client_changes_the_file_in_the_midst_of_its_heal(piece: int) -> None:
+    async with clients() as (one, two):
+        fd = await opened(one)
+        await afr_of(one).rest()
+        with one.without(1):
+            await one.top.writev(one.call, fd, b"N" * len(OLD), 0)
+            await one.top.flush(one.call, fd)
+        other = await two.open("f")
+        gate = Gate(one.switches[1], "writev")
+        async with anyio.create_task_group() as group:
+            group.start_soon(afr_of(one).heal)
+            for _ in range(3):
+                await gate.arrival()
+                gate.let_go()
+            await gate.arrival()
+            group.start_soon(write, two, other, piece, b"by another client")
+            gate.open()
+        await afr_of(two).rest()
+        assert not locks_left(one)
+        await healed(one)
+        data = (await two.top.readv(two.call, other, 17, piece * BLOCK_BYTES)).data
+
+        assert bytes(data) == b"by another client"
+
+
+@pytest.mark.both_loops
+@pytest.mark.usefixtures("hurried")
+async def test_a_change_that_the_source_missed_is_not_overwritten() -> None:
+    async with clients(2, 3) as (one, two):
+        fd = await opened(one)
+        await afr_of(one).rest()
+        with one.without(2):
+            await one.top.writev(one.call, fd, b"N" * len(OLD), 0)
+            await one.top.flush(one.call, fd)
+        other = await two.open("f")
+        gate = Gate(one.switches[2], "writev")
+
+        def refuse(fop: str, args: tuple[Any, ...]) -> OSError | None:
+            return fail(errno.EIO) if fop == "writev" else None
+
+        two.switches[0].refuse = refuse
+        async with anyio.create_task_group() as group:
+            group.start_soon(afr_of(one).heal)
+            await gate.arrival()
+            group.start_soon(write, two, other, 7, b"the first copy missed this")
+            gate.open()
+        two.switches[0].refuse = lambda fop, args: None
+        await afr_of(two).rest()
+        await healed(one)
+        held = await one.bricks[0].readv(one.call, Fd(fd.gfid), 26, 7 * BLOCK_BYTES)
+
+        assert bytes(held.data) == b"the first copy missed this"
+
+
+@pytest.mark.both_loops
+@pytest.mark.usefixtures("hurried")
+async def test_a_file_that_is_removed_in_the_midst_of_its_heal_is_gone() -> None:
+    async with mirror() as one:
+        fd = await opened(one)
+        await afr_of(one).rest()
+        one.top.release(fd)
+        with one.without(1):
+            again = await one.open("f")
+            await write(one, again, 0)
+            one.top.release(again)
+        gate = Gate(one.switches[1], "writev")
+        async with anyio.create_task_group() as group:
+            group.start_soon(afr_of(one).heal)
+            await gate.arrival()
+            for brick in one.bricks:
+                await brick.unlink(one.call, Loc(fd.gfid, one.bricks[0].store.root.gfid, b"f"))
+            gate.open()
+        await healed(one)
+
+        assert not locks_left(one)
+
+
+@pytest.mark.both_loops
+@pytest.mark.parametrize("comes", [True, False])
+@pytest.mark.usefixtures("hurried")
+async def test_a_heal_goes_on_with_the_copies_that_are_up_if_one_comes_or_goes_in_its_midst(comes: bool) -> None:
+    async with mirror(3) as bench:
+        fd = await opened(bench)
+        await afr_of(bench).rest()
+        with bench.without(2):
+            await bench.top.writev(bench.call, fd, b"N" * len(OLD), 0)
+            await bench.top.flush(bench.call, fd)
+            await afr_of(bench).rest()
+            bench.switches[0].turn(not comes)
+        gate, reports = Gate(bench.switches[2], "writev"), list[HealReport]()
+
+        async def heal() -> None:
+            reports.append(await afr_of(bench).heal())
+
+        async with anyio.create_task_group() as group:
+            group.start_soon(heal)
+            await gate.arrival()
+            bench.switches[0].turn(comes)
+            gate.open()
+        assert reports[0].clean, reports[0].items
+        assert bytes((await bench.bricks[2].readv(bench.call, Fd(fd.gfid), len(OLD), 0)).data) == b"N" * len(OLD)
+        assert not locks_left(bench)
+        bench.all_on()
+        await healed(bench)

@@ -1,0 +1,445 @@
+"""Small files are healed many at once: what they cost, and what must hold at any moment."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+from collections import Counter
+from collections.abc import Collection
+from typing import Any
+
+import anyio
+import anyio.lowlevel
+import pytest
+
+from tests.support.cluster.bench import (
+    Bench,
+    Gate,
+    Switch,
+    afr_of,
+    clients,
+    healed,
+    kill_heal_at,
+    locks_left,
+    mirror,
+)
+from tests.support.cluster.identity_bench import disks
+from tests.support.cluster.identity_bench import mirror as known_mirror
+from tests.support.cluster.lock_play import in_virtual_time
+from volgraph.graph import ROOT_GFID, Call, Fd, Flock, Loc, LockCommand, NewAttributes, fail
+from volgraph.graph.drift import OUT_OF_BAND
+from volgraph.graph.seams import Clock
+from volgraph.translators.cluster.afr.changelog import Kind
+from volgraph.translators.cluster.afr.healing import crawl, unbroken
+
+pytestmark = pytest.mark.anyio
+
+NAMES = [f"f{number}" for number in range(5)]
+OLD, NEW, WEEK = b"what stood there before", b"new", b"a week of work, and longer than what stood there"
+CALLS_OF_A_BATCH = ["inodelk", "lookup", "writev", "setattr", "fsync", "xattrop"]
+
+
+async def write_all(bench: Bench, data: bytes, names: Collection[str] = NAMES) -> None:
+    for name in names:
+        await bench.write(name, data)
+    await afr_of(bench).rest()
+
+
+async def behind(bench: Bench, before: bytes = OLD) -> None:
+    """The last copy has old bytes in all files, or none of the files."""
+    if before:
+        await write_all(bench, before)
+    with bench.without(len(bench.switches) - 1):
+        await write_all(bench, NEW)
+    await anyio.wait_all_tasks_blocked()  # the copy is noted to be behind
+
+
+def contents(bench: Bench, brick: int) -> set[bytes]:
+    return {bytes(item.content) for path, item in bench.bricks[brick].image().items() if path != "/"}
+
+
+def costs(bench: Bench, moment: list[int]) -> Counter[str]:
+    return Counter(fop for seen in bench.asked_since(moment) for fop in seen)
+
+
+# --- what it costs ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.both_loops
+@pytest.mark.parametrize(
+    ("before", "whole", "a_file"),
+    [
+        (OLD, True, "lookup 6 inodelk 8 getxattr 1 xattrop 4 ftruncate 1 writev 1 setattr 1 fsync 3"),
+        (b"", False, "lookup 3 readv 1 inodelk 8 mknod 1 xattrop 3 writev 1 setattr 1 fsync 2"),
+        (b"", True, "lookup 1 inodelk 4 mknod 1 xattrop 2 fsync 2"),
+    ],
+    ids=["overwritten", "missing", "missing, and made whole"],
+)
+async def test_each_further_file_costs_so_many_fops(
+    monkeypatch: pytest.MonkeyPatch, before: bytes, whole: bool, a_file: str
+) -> None:
+    monkeypatch.setattr(Switch, "makes_whole", whole)
+    cost = list[Counter[str]]()
+    for count in (10, 20):
+        async with mirror() as bench:
+            names = [f"n{number}" for number in range(count)]
+            if before:
+                await write_all(bench, before, names)
+            with bench.without(1):
+                await write_all(bench, NEW, names)
+            await anyio.wait_all_tasks_blocked()  # the copy is noted to be behind
+            began = bench.moment()
+            await healed(bench)
+            cost.append(costs(bench, began))
+
+    words = a_file.split()
+    assert cost[1] - cost[0] == {fop: 10 * int(calls) for fop, calls in zip(words[::2], words[1::2], strict=True)}
+
+
+async def test_a_copy_that_has_the_bytes_already_is_not_written() -> None:
+    async with mirror() as bench:
+        await behind(bench, NEW)
+        began = bench.moment()
+        await healed(bench)
+
+        assert "writev" not in costs(bench, began)
+
+
+@pytest.mark.both_loops
+@pytest.mark.parametrize("fop", CALLS_OF_A_BATCH)
+async def test_each_step_is_sent_for_all_files_before_an_answer_comes(fop: str) -> None:
+    async with mirror() as bench:
+        await behind(bench)
+        gate = Gate(bench.switches[1 if fop != "xattrop" else 0], fop)
+        async with anyio.create_task_group() as group:
+            group.start_soon(afr_of(bench).heal)
+            await gate.arrival()
+            held = gate.count
+            gate.open()
+
+        assert held >= len(NAMES)
+
+
+@pytest.mark.both_loops
+@pytest.mark.parametrize(("writes", "pauses"), [(True, [0.048] * 3), (False, [])])
+async def test_in_a_long_directory_a_writer_gets_more_time_than_the_heal(
+    monkeypatch: pytest.MonkeyPatch, writes: bool, pauses: list[float]
+) -> None:
+    """Here each new file takes a millisecond, and nothing else takes any time."""
+    monkeypatch.setattr(Switch, "makes_whole", True)
+    async with mirror() as bench:
+        with bench.without(1):
+            await write_all(bench, NEW, [f"n{number}" for number in range(96)])
+        await anyio.wait_all_tasks_blocked()
+        monkeypatch.setattr(type(afr_of(bench).transactions), "any_open", writes)
+        slept, began, sleep = list[float](), anyio.current_time(), Clock.sleep
+
+        async def noted(clock: Clock, seconds: float) -> None:
+            await (anyio.lowlevel.checkpoint() if seconds < 0.5 else sleep(clock, seconds))
+            slept.extend([seconds] * (seconds < 0.5))
+
+        monkeypatch.setattr(Clock, "monotonic", lambda _: began + bench.switches[1].seen.count("mknod") / 1000)
+        monkeypatch.setattr(Clock, "sleep", noted)
+        await afr_of(bench).heal()
+
+        assert slept == pytest.approx(pauses)
+
+
+# --- what must hold at any moment ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("before", [OLD, b""], ids=["overwritten", "missing"])
+@pytest.mark.parametrize("copies", [2, 3])
+@pytest.mark.usefixtures("made_whole")
+async def test_no_copy_is_absolved_before_its_bytes_are_on_its_disk(copies: int, before: bytes) -> None:
+    async with mirror(copies) as bench:
+        await behind(bench, before)
+        gfids = [(await bench.find(name)).gfid for name in NAMES]
+        store, key = bench.bricks[-1].store, f"trusted.afr.b{copies - 1}"
+        wrong, looked = list[str](), 0
+
+        def look(fop: str, args: tuple[Any, ...]) -> None:
+            nonlocal looked
+            looked += 1
+            marks = [brick.marks() for brick in bench.bricks[:-1]]
+            for gfid in gfids:
+                if not any(key in each.get(gfid, {}) for each in marks):
+                    held = store.inodes[gfid].durable.contents.read(0, 99)
+                    wrong.extend([fop] if bytes(held) != NEW else [])
+
+        for switch in bench.switches:
+            switch.refuse = look  # type: ignore[assignment]
+        await healed(bench)
+
+        assert looked > 20 * len(NAMES)
+        assert not wrong
+
+
+@pytest.fixture
+def cut_short(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A cancelled heal is broken off at once, as if a child had not answered for long."""
+    monkeypatch.setattr(unbroken, "END_SECONDS", 0.0)
+
+
+@pytest.mark.both_loops
+@pytest.mark.parametrize("fop", CALLS_OF_A_BATCH)
+@pytest.mark.usefixtures("cut_short")
+async def test_a_heal_that_is_cancelled_leaves_no_lock(fop: str) -> None:
+    async with mirror() as bench:
+        await behind(bench)
+        gate = Gate(bench.switches[1 if fop != "xattrop" else 0], fop)
+        async with anyio.create_task_group() as group:
+            group.start_soon(afr_of(bench).heal)
+            await gate.arrival()
+            group.cancel_scope.cancel()
+        gate.open()
+        for _ in range(9):  # a lock that is granted late is given back by a task of the graph
+            await anyio.lowlevel.checkpoint()
+
+        assert not locks_left(bench)
+        await healed(bench)
+
+        assert contents(bench, 1) == {NEW}
+
+
+@pytest.mark.both_loops
+@pytest.mark.parametrize("before", [OLD, b"", NEW], ids=["overwritten", "missing", "equal"])
+@pytest.mark.parametrize("fop", ["setattr", "fsync"])
+@pytest.mark.usefixtures("cut_short", "made_whole")
+async def test_what_a_killed_heal_has_left_is_no_edit_by_a_person(fop: str, before: bytes) -> None:
+    async with mirror() as bench:
+        await behind(bench, before)
+        await kill_heal_at(bench, fop)
+        with bench.without(1):
+            await write_all(bench, b"written after the heal was killed")
+        await healed(bench)
+
+        assert await bench.names() == NAMES
+        assert contents(bench, 1) == {b"written after the heal was killed"}
+
+
+@pytest.mark.both_loops
+@pytest.mark.parametrize(
+    "then", ["nothing", "a later time", "an earlier time", "a write to the source", "a write to both", "a removal"]
+)
+@pytest.mark.usefixtures("cut_short")
+async def test_a_persons_edit_of_a_file_that_a_killed_heal_has_made_is_kept(
+    then: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Switch, "makes_whole", True)
+    async with mirror() as bench:
+        await behind(bench, b"")
+        gfid, disk = (await bench.find("f0")).gfid, bench.bricks[1]
+        await kill_heal_at(bench, "fsync")
+        written = await disk.writev(Call(client=OUT_OF_BAND), Fd(gfid), WEEK, 0)
+        if then == "a later time":
+            await disk.setattr(Call(client=OUT_OF_BAND), Loc(gfid), NewAttributes(mtime_ns=written.post.mtime_ns + 1))
+        if then == "an earlier time":
+            await disk.setattr(Call(client=OUT_OF_BAND), Loc(gfid), NewAttributes(mtime_ns=1))
+        if then in ("a write to the source", "a write to both"):
+            with bench.without(1):
+                await bench.write("f0", NEW)
+        if then == "a write to both":
+            await bench.write("f0", NEW)
+        if then == "a removal":
+            with bench.without(1):
+                await bench.top.unlink(Call(), Loc(parent=ROOT_GFID, name=b"f0"))
+            assert len((await afr_of(bench).heal()).split_brain) == 1  # a person decides
+            assert contents(bench, 1) == {NEW, WEEK}
+            return
+        await healed(bench)
+
+        assert len(await bench.names()) == len(NAMES) + 1
+        assert contents(bench, 0) == {NEW, WEEK}
+
+
+@pytest.mark.both_loops
+@pytest.mark.usefixtures("made_whole")
+async def test_clients_change_a_file_while_the_batch_is_synced() -> None:
+    async with clients() as (one, two):
+        await behind(one)
+        gate = Gate(one.switches[1], "fsync")
+        async with anyio.create_task_group() as group:
+            group.start_soon(afr_of(one).heal)
+            await gate.arrival()
+            await two.write("f0", b"newer")
+            gate.open()
+        await afr_of(two).rest()
+
+        assert one.images_equal()
+        assert not any(one.marks())
+        assert contents(one, 1) == {NEW, b"newer"}
+
+
+@pytest.mark.both_loops
+@pytest.mark.usefixtures("made_whole")
+@in_virtual_time
+async def test_a_file_that_a_client_changes_without_the_copy_that_has_just_got_it_leaves_no_version_beside() -> None:
+    async with clients() as (one, other):
+        other.switches[1].turn(False)
+        for data in (OLD, WEEK):
+            await write_all(other, data)
+            await anyio.sleep(60)
+        gate = Gate(one.switches[1], "fsync")
+        async with anyio.create_task_group() as group:
+            group.start_soon(afr_of(one).heal)
+            await gate.arrival()
+            await write_all(other, NEW)
+            await anyio.sleep(60)
+            gate.open()
+
+        await healed(one)
+        assert contents(one, 0) == contents(one, 1) == {NEW}
+
+
+@pytest.mark.both_loops
+async def test_sixteen_writers_beside_a_heal() -> None:
+    async with clients(2, 3) as (one, two):
+        await behind(one)
+
+        async def write(writer: int) -> None:
+            for turn in range(5):
+                await two.write(NAMES[(writer + turn) % len(NAMES)], b"%d" % writer * (turn + 1))
+
+        async with anyio.create_task_group() as group:
+            group.start_soon(afr_of(one).heal)
+            for writer in range(16):
+                group.start_soon(write, writer)
+        await afr_of(two).rest()
+        await healed(one)
+
+
+@pytest.mark.both_loops
+async def test_what_a_copy_misses_while_the_batch_is_synced_is_healed_afterwards(made_whole: bool) -> None:
+    async with clients() as (one, two):
+        await behind(one, b"")
+        gate = Gate(one.switches[1], "fsync")
+        async with anyio.create_task_group() as group:
+            group.start_soon(afr_of(one).heal)
+            await gate.arrival()
+            two.switches[1].refuse = lambda fop, args: fail(errno.EIO) if fop == "writev" else None
+            await two.write("f0", b"newer")
+            await afr_of(two).rest()
+            gate.open()
+        gfid = (await one.find("f0")).gfid
+
+        if not made_whole:  # else the same heal has mended it
+            assert one.bricks[0].marks()[gfid]["trusted.afr.b1"][Kind.DATA]
+        await healed(one)
+        assert contents(one, 1) == {NEW, b"newer"}
+
+
+@pytest.mark.both_loops
+async def test_a_child_that_came_back_before_the_sync_is_healed_again() -> None:
+    """It may have lost its power, and with it the bytes that it took."""
+    async with mirror() as bench:
+        await behind(bench, b"")
+        gate = Gate(bench.switches[1], "fsync")
+        async with anyio.create_task_group() as group:
+            group.start_soon(afr_of(bench).heal)
+            await gate.arrival()
+            before = bench.switches[1].seen.count("writev")
+            bench.switches[1].turn(False)
+            bench.switches[1].turn(True)
+            gate.open()
+
+        assert bench.switches[1].seen.count("writev") == before + len(NAMES)
+        await healed(bench)
+
+
+# --- files that are left out -----------------------------------------------------------------------------------------
+
+
+async def test_files_that_find_no_room_stay_blamed() -> None:
+    async with mirror() as bench:
+        await behind(bench, b"")
+        room = 2
+
+        def refuse(fop: str, args: tuple[Any, ...]) -> OSError | None:
+            nonlocal room
+            room -= fop == "writev"
+            return fail(errno.ENOSPC) if fop == "writev" and room < 0 else None
+
+        bench.switches[1].refuse = refuse
+        report = await afr_of(bench).heal()
+        bench.switches[1].refuse = lambda fop, args: None
+
+        assert len(report.failed) == len(NAMES) - 2
+        assert all("b1" in item.reason for item in report.failed)
+        assert len([item for item in report.healed if item.blamed]) >= 2
+        await healed(bench)
+
+
+async def test_a_file_that_another_healer_has_is_left_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(crawl, "OTHERS_SECONDS", (0.01, 0.01))
+    async with mirror() as bench:
+        await behind(bench)
+        busy, lock = Loc((await bench.find("f0")).gfid), ("mirror:self-heal", LockCommand.SET, Flock())
+        await bench.bricks[0].inodelk(bench.call, lock[0], busy, lock[1], lock[2])
+        report = await afr_of(bench).heal()
+
+        assert [item.gfid for item in report.pending] == [busy.gfid]
+        assert len(report.healed) == len(NAMES) - 1
+        bench.bricks[0].disconnect(bench.call.client)
+        await healed(bench)
+
+
+async def test_what_a_person_wrote_into_one_copy_is_kept_beside() -> None:
+    async with mirror() as bench:
+        await write_all(bench, OLD)
+        with bench.without(1):
+            await write_all(bench, NEW)
+            own = Fd((await bench.find("f0")).gfid, os.O_RDWR)
+            await bench.bricks[1].writev(Call(client=OUT_OF_BAND), own, WEEK, 0)
+        await healed(bench)
+
+        assert contents(bench, 1) == {NEW, WEEK}
+
+
+async def test_a_bug_of_a_child_is_told_by_its_own_name(faults: list[logging.LogRecord]) -> None:
+    """And not as that of a group, though heals overlap."""
+
+    class Bug(Exception):
+        pass
+
+    async with mirror() as bench:
+        await behind(bench, b"")
+
+        def refuse(fop: str, args: tuple[Any, ...]) -> OSError | None:
+            if fop == "fsyncdir":
+                raise Bug
+            return None
+
+        bench.switches[1].refuse = refuse
+        (failed,) = (await afr_of(bench).heal()).failed
+        assert "Bug at test_afr_healing_many_files.py" in failed.reason
+        bench.switches[1].refuse = lambda fop, args: None
+        await healed(bench)
+    faults.clear()
+
+
+async def test_a_comparison_begins_with_the_small_files_that_a_copy_has_missed() -> None:
+    async with mirror() as bench:
+        await behind(bench)
+        began = bench.moment()
+        assert (await afr_of(bench).heal(full=True)).clean
+        assert bench.images_equal()
+
+        assert costs(bench, began)["fsync"] == 3 * len(NAMES)
+
+
+async def test_an_accepted_copy_gets_its_small_files_many_at_once() -> None:
+    """A full heal compares all files. To fill the copy file by file, it would wait for the disks each time."""
+    cost = list[Counter[str]]()
+    for count in (10, 20):
+        stores = disks(2)
+        async with known_mirror(stores) as bench:
+            await write_all(bench, NEW, [f"n{number}" for number in range(count)])
+        async with known_mirror([stores[0], *disks(1)]) as bench:
+            await afr_of(bench).accept("b1")
+            began = bench.moment()
+            assert (await afr_of(bench).heal(full=True)).clean
+            assert bench.images_equal()
+            cost.append(costs(bench, began))
+    assert (cost[1] - cost[0])["fsync"] == 20

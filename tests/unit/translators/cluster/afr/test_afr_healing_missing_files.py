@@ -1,0 +1,163 @@
+"""Small files that a copy lacks are made there with their contents."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+
+import volgraph
+from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, healed, kill_heal_at, mirror
+from volgraph.graph import ROOT_GFID, Loc, NewAttributes, fail
+from volgraph.graph.whole_files import CONTENTS_KEY
+from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.afr.healing import unbroken
+from volgraph.translators.storage.posix import Posix
+
+pytestmark = pytest.mark.anyio
+
+NAMES = [f"f{number}" for number in range(5)]
+
+
+@pytest.fixture(autouse=True)
+def whole(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Switch, "makes_whole", True)
+
+
+async def without_last(bench: Bench) -> None:
+    """The last copy misses all files."""
+    with bench.without(len(bench.switches) - 1):
+        for name in NAMES:
+            await bench.write(name, name.encode())
+    await anyio.wait_all_tasks_blocked()  # the copy is noted to be behind
+
+
+def refuses(code: int, *names: str) -> Any:
+    """A brick that refuses to make these files whole."""
+
+    def refuse(fop: str, args: tuple[Any, ...]) -> OSError | None:
+        brings = fop == "mknod" and args[0].asked(CONTENTS_KEY) is not None
+        return fail(code) if brings and args[1].name.decode() in names else None
+
+    return refuse
+
+
+@pytest.mark.parametrize("code", [errno.EOPNOTSUPP, errno.ENOSYS, errno.EEXIST, errno.EIO])
+@pytest.mark.parametrize("names", [NAMES, NAMES[1:3]], ids=["all", "some"])
+async def test_what_a_brick_cannot_make_whole_is_made_empty_and_filled(code: int, names: list[str]) -> None:
+    async with mirror(3) as bench:
+        await without_last(bench)
+        bench.switches[2].refuse = refuses(code, *names)
+        await healed(bench)
+
+
+async def test_one_of_two_copies_that_lack_a_file_refuses_it() -> None:
+    async with mirror(3, quorum_type="none") as bench:
+        with bench.without(0):
+            await without_last(bench)
+        bench.switches[0].refuse = refuses(errno.EIO, *NAMES[1:3])
+        await healed(bench)
+
+
+@pytest.mark.both_loops
+async def test_a_file_that_is_removed_after_a_killed_heal_does_not_come_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The copy that the heal has made is whole, and unlike anything that is on record."""
+    monkeypatch.setattr(unbroken, "END_SECONDS", 0.0)
+    async with mirror() as bench:
+        await without_last(bench)
+        await kill_heal_at(bench, "fsync")
+        assert len(bench.bricks[1].image()) > len(NAMES)
+        with bench.without(1):
+            for name in NAMES[1:]:
+                await bench.top.unlink(bench.call, Loc(parent=ROOT_GFID, name=name.encode()))
+        await healed(bench)
+        assert await bench.names() == NAMES[:1]
+
+
+@pytest.mark.parametrize("change", ["bytes", "time"])
+async def test_a_file_that_is_changed_before_its_new_copy_is_synced_is_no_edit_of_a_person(change: str) -> None:
+    async with mirror() as bench:
+        await without_last(bench)
+        gate = Gate(bench.switches[1], "fsync")
+        async with gate.holding(afr_of(bench).heal):
+            gate.closed = False
+            loc = Loc((await bench.find("f0")).gfid)
+            if change == "time":
+                await bench.top.setattr(bench.call, loc, NewAttributes(mtime_ns=1))
+            await bench.write("f0", b"other bytes")
+            gate.open()
+        await healed(bench)
+        assert await bench.names() == NAMES
+
+
+async def test_what_a_copy_missed_that_the_spec_leaves_out_stays_on_record(tmp_path: Path) -> None:
+    for name in "abc":
+        (tmp_path / name).mkdir()
+
+    def over(names: str) -> Afr:
+        return Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in names], self_heal_daemon=False)
+
+    async with volgraph.open(over("abc")) as vol:
+        await vol.write_bytes("/before", b"")
+    (tmp_path / "b").rename(tmp_path / "away")
+    async with volgraph.open(over("ab")) as vol:
+        await vol.write_bytes("/new", b"new")
+    (tmp_path / "away").rename(tmp_path / "b")
+    async with volgraph.open(over("ab")) as vol:
+        assert (await vol.heal()).clean
+        assert (tmp_path / "b" / "new").read_bytes() == b"new"
+    async with volgraph.open(over("bc")) as vol:
+        assert (await vol.heal()).clean
+    assert (tmp_path / "c" / "new").read_bytes() == b"new"
+
+
+async def test_all_kinds_of_small_files_are_alike_on_real_disks(tmp_path: Path) -> None:
+    """Those that one `mknod` can bring, and those that it cannot."""
+    for name in "ab":
+        (tmp_path / name).mkdir()
+
+    def over(names: str) -> Afr:
+        return Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in names], self_heal_daemon=False)
+
+    async with volgraph.open(over("ab")) as vol:
+        await vol.mkdir("/shared")
+        await vol.chmod("/shared", 0o2775)
+    async with volgraph.open(over("a")) as vol:
+        for folder in ("", "/shared", "/new"):
+            await vol.makedirs(folder or "/", exist_ok=True)
+            await vol.write_bytes(f"{folder}/plain", b"plain")
+            await vol.write_bytes(f"{folder}/empty", b"")
+            await vol.write_bytes(f"{folder}/program", b"#!")
+            await vol.chmod(f"{folder}/program", 0o4751)
+            await vol.write_bytes(f"{folder}/labelled", b"x" * 70_000)
+            await vol.setxattr(f"{folder}/labelled", "user.label", b"blue")
+            await vol.write_bytes(f"{folder}/small and labelled", b"x")
+            await vol.setxattr(f"{folder}/small and labelled", "user.label", b"red")
+            await vol.link(f"{folder}/plain", f"{folder}/second name")
+            async with await vol.open(f"{folder}/holes", "w+b") as file:
+                await file.pwrite(b"end", 40_000)
+            await vol.utime(f"{folder}/plain", ns=(5, 10**18))
+    async with volgraph.open(over("ab")) as vol:
+        report = await vol.heal()
+        assert report.clean
+        assert {item.path for item in report.healed} >= {b"/empty", b"/new/program", b"/shared/labelled"}
+        assert (await vol.pending()).clean
+
+    def found(name: str) -> dict[str, Any]:
+        seen = dict[str, Any]()
+        for path in sorted((tmp_path / name).rglob("*")):
+            relative = str(path.relative_to(tmp_path / name))
+            if relative.startswith(".glusterfs"):
+                continue
+            st = path.stat()
+            data = path.read_bytes() if stat.S_ISREG(st.st_mode) else b""
+            labels = {key: os.getxattr(path, key) for key in os.listxattr(path) if key.startswith("user.")}
+            seen[relative] = (st.st_mode, st.st_uid, st.st_gid, st.st_mtime_ns, st.st_nlink, data, labels)
+        return seen
+
+    assert found("a") == found("b")

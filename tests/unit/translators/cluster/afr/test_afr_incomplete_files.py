@@ -1,0 +1,440 @@
+"""A file that a heal has begun to write, and not finished, is read on no disk."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import os
+import random
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.cluster.bench import Bench, Switch, afr_of, healed, opened
+from tests.support.cluster.identity_bench import disks, mirror
+from tests.support.storage.memory_stores import copied
+from volgraph import Seams
+from volgraph.graph import ROOT_GFID, Buffer, Call, Fd, Graph, Loc, NewAttributes, State, fail
+from volgraph.graph.disk import Disk
+from volgraph.graph.drift import OUT_OF_BAND
+from volgraph.graph.pool import Pool
+from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.afr.changelog import COUNTERS
+from volgraph.translators.cluster.afr.healing import contents, simple_files, small_files
+from volgraph.translators.cluster.afr.healing.healing import Healing
+from volgraph.translators.cluster.afr.healing.report import NOWHERE_WHOLE
+from volgraph.translators.cluster.afr.healing.resolving import Policy
+from volgraph.translators.storage.memory import Memory, MemoryStore
+from volgraph.translators.storage.posix import Posix
+
+pytestmark = pytest.mark.anyio
+
+MARK = "trusted.afr.mirror.volgraph-incomplete"
+PIECE = 64
+"""Here a heal copies so many bytes at once, and longer files are healed one by one."""
+READ = {"lookup", "getxattr", "opendir", "readdirp", "readv", "stat", "inodelk", "entrylk", "seek", "rchecksum"}
+OLD = {"short": b"old", "long": b"o" * (2 * PIECE + 5), "longer": b"L" * (2 * PIECE), "same size": b"old" * 9}
+NEW = {
+    "short": b"new and longer",
+    "long": b"n" * (2 * PIECE + 9),
+    "longer": b"S" * (PIECE + 1),
+    "same size": b"new" * 9,
+    "new short": b"new",
+    "new long": b"N" * (2 * PIECE),
+    "new empty": b"",
+}
+
+
+@pytest.fixture(autouse=True)
+def short_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(contents, "BLOCK_BYTES", PIECE)
+    for module in (simple_files, small_files):
+        monkeypatch.setattr(module, "BYTES_MAX", PIECE)
+
+
+async def behind(journal: bool = False) -> list[MemoryStore]:
+    """Two disks, of which one was away while files were written."""
+    stores = [MemoryStore(), MemoryStore(journal=journal)]
+    async with mirror(stores) as bench:
+        for name, data in OLD.items():
+            await bench.write(name, data)
+            await bench.bricks[1].fsync(Call(), Fd((await bench.find(name)).gfid, os.O_RDWR))
+        await bench.bricks[1].fsyncdir(Call(), Fd(ROOT_GFID, is_dir=True))
+        with bench.without(1):
+            for name, data in NEW.items():
+                await bench.write(name, data)
+    return stores
+
+
+async def healed_until_killed(stores: Sequence[MemoryStore], steps: int) -> bool:
+    """Heal, in a program that is killed after so many changes of bricks. Returns whether it was."""
+    changes = itertools.count()
+
+    def dies(fop: str, args: tuple[Any, ...]) -> OSError | None:
+        return fail(errno.ENOTCONN) if fop not in READ and next(changes) >= steps else None
+
+    async with mirror(stores) as bench:
+        for switch in bench.switches:
+            switch.refuse = dies
+        try:
+            await afr_of(bench).heal()
+        except OSError:
+            return True
+        return next(changes) > steps
+
+
+async def readable(bench: Bench) -> dict[str, bytes]:
+    """What can be read. A file that is refused is left out."""
+    found = dict[str, bytes]()
+    for name in await bench.names():
+        try:
+            found[name] = await bench.read(name)
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+    return found
+
+
+def mixtures(there: dict[str, bytes]) -> dict[str, bytes]:
+    """The files that are neither the old version nor the new one."""
+    return {name: data for name, data in there.items() if data not in (OLD.get(name), NEW[name])}
+
+
+async def go_on_without_b0(bench: Bench) -> None:
+    """Until a person gives up the good disk, the one that is behind is not used alone."""
+    if bench.top.state is not State.UP:
+        await afr_of(bench).take_out("b0")
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.usefixtures("made_whole")
+async def test_a_killed_heal_leaves_each_file_whole_or_refused_where_the_good_disk_is_away() -> None:
+    before = await behind()
+    killed, steps, refused = True, 0, 0
+    while killed:
+        stores = copied(before)
+        killed = await healed_until_killed(stores, steps)
+        async with mirror(copied(stores), off=[0]) as alone:
+            await go_on_without_b0(alone)
+            there, names = await readable(alone), await alone.names()
+            assert not mixtures(there), steps
+            refused += len(names) - len(there)
+        async with mirror(stores) as both:
+            assert await readable(both) == NEW, steps
+            assert (await afr_of(both).heal()).clean, steps
+            assert not any(both.marks()), steps
+        async with mirror(stores, off=[0]) as alone:
+            assert await readable(alone) == NEW, steps
+        steps += 2
+    assert Memory("m", store=stores[0]).image() == Memory("m", store=stores[1]).image()
+    assert refused > 10
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.usefixtures("made_whole")
+async def test_the_good_disk_is_back_after_a_new_one_had_its_place_and_no_file_of_it_is_lost() -> None:
+    """The new disk was accepted in the midst of a heal, so that no disk in reach had all files whole."""
+    before, conflicts, steps, killed = await behind(), 0, 0, True
+    while killed:
+        stores = copied(before)
+        killed = await healed_until_killed(stores, steps)
+        async with mirror([MemoryStore(), stores[1]]) as instead:
+            await afr_of(instead).accept("b0")
+            conflicts += len((await afr_of(instead).heal(full=True)).split_brain)
+        async with mirror(stores) as both:
+            await afr_of(both).accept("b0")
+            report = await afr_of(both).heal(full=True)
+            assert report.clean, (steps, report.items)
+            found = await readable(both)
+            assert NEW.keys() <= found.keys(), steps
+            # Where b1 had a whole old version, that stays, and the new one is kept beside.
+            assert set(NEW.values()) <= set(found.values()), steps
+        steps += 5
+    assert conflicts
+
+
+async def test_the_only_whole_copy_is_right_though_the_record_says_that_a_heal_has_made_it() -> None:
+    """The record may be about another disk that had the same place."""
+    stores = disks(2)
+    async with mirror(stores) as bench:
+        bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
+        await bench.write("f", b"whole")
+        bench.switches[1].refuse = lambda fop, args: None
+    async with mirror([MemoryStore(), stores[1]]) as instead:
+        await afr_of(instead).accept("b0")
+        await afr_of(instead).heal(full=True)
+    async with mirror(stores) as bench:
+        await afr_of(bench).accept("b0")
+        gfid = (await bench.find("f")).gfid
+        await Healing(afr_of(bench), gfid, afr_of(bench).copies.own_call()).say_it_is_ours(gfid, [1], [0])
+        await healed(bench)
+        assert await bench.read("f") == b"whole"
+
+
+@pytest.mark.parametrize("source", ["b0", "b1"])
+async def test_each_version_can_be_chosen_where_a_new_disk_stands_beside_a_part(source: str) -> None:
+    stores = disks(2)
+    async with mirror(stores) as bench:
+        bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
+        await bench.write("f", b"whole")
+        bench.switches[1].refuse = lambda fop, args: None
+    async with mirror([MemoryStore(), stores[1]]) as bench:
+        await afr_of(bench).accept("b0")
+        (item,) = (await afr_of(bench).heal(full=True)).split_brain
+        assert source in [version.copy for conflict in item.conflicts for version in conflict.versions]
+        assert (await afr_of(bench).heal(item.gfid, policy=Policy(source=source))).clean
+        assert await bench.read("f") == b""
+
+
+# --- a loss of power -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.parametrize("syncs", [True, False])
+@pytest.mark.usefixtures("made_whole")
+async def test_a_loss_of_power_in_the_midst_of_a_heal_leaves_no_mixture(syncs: bool) -> None:
+    """Any of the changes that were not synced may be lost. A disk that forgets what it has synced shows that this test
+    sees a mixture."""
+    before, mixed = await behind(journal=True), list[dict[str, bytes]]()
+    for steps, seed in itertools.product(range(57, 75, 2), range(3)):
+        stores = copied(before)
+        stores[1].lying = not syncs
+        await healed_until_killed(stores, steps)
+        stores[1].lose("subset", random.Random(seed))
+        async with mirror(stores, off=[0]) as alone:
+            await go_on_without_b0(alone)
+            mixed.append(mixtures(await readable(alone)))
+    assert any(mixed) is not syncs
+
+
+class InOrder(Disk):
+    """Notes the syncs and the first bytes that a brick with a sidecar writes into a file."""
+
+    def __init__(self) -> None:
+        self.calls: list[str] = []
+
+    def fsync(self, fd: int) -> None:
+        self.calls.append(f"sync {Path(os.readlink(f'/proc/self/fd/{fd}')).name}")
+
+    def syncfs(self, fd: int) -> None:
+        self.calls.append("sync all")
+
+    def pwrite(self, fd: int, data: Buffer, offset: int) -> int:
+        self.calls.append(f"write {data[:1].decode()}")  # type: ignore[union-attr]
+        return os.pwrite(fd, data, offset)
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.parametrize("io_mode", ["inline", "worker"])
+async def test_a_sidecar_is_synced_before_a_new_file_gets_its_first_byte(tmp_path: Path, io_mode: str) -> None:
+    """The marks stand in a database there: a loss of power could keep the bytes alone."""
+    disk = InOrder()
+
+    @asynccontextmanager
+    async def running() -> AsyncIterator[Bench]:
+        bricks = [Posix(name, directory=str(tmp_path / name), metadata="sidecar", io_mode=io_mode) for name in "ab"]
+        afr = Afr("mirror", bricks, quorum_type="none", self_heal_daemon=False)
+        async with Graph(afr, Seams(blocking=Pool(disk=disk))) as graph:
+            await graph.heard_from_all(10)
+            yield Bench(graph, afr, [], [])
+
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    async with running():
+        pass
+    (tmp_path / "b").rename(tmp_path / "away")
+    async with running() as bench:
+        for name, data in {"s1": b"s", "s2": b"s", "long": b"L" * (2 * PIECE)}.items():
+            await bench.write(name, data)
+    (tmp_path / "away").rename(tmp_path / "b")
+    disk.calls.clear()
+    async with running() as bench:
+        assert (await afr_of(bench).heal()).clean
+    assert sorted(path.name for path in (tmp_path / "b").iterdir() if path.is_file()) == ["long", "s1", "s2"]
+    for kind in "sL":
+        first = disk.calls.index(f"write {kind}")
+        assert "sync volgraph.sidecar-wal" in disk.calls[:first], disk.calls
+
+
+# --- changes of callers ----------------------------------------------------------------------------------------------
+
+
+async def test_a_copy_that_refuses_bytes_is_not_read_alone_and_the_error_names_the_whole_one() -> None:
+    """As a full disk does: it has the size, or the first of several writes."""
+    async with mirror(disks(2)) as bench:
+        bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
+        await bench.write("f", b"whole")
+        bench.switches[1].refuse = lambda fop, args: None
+        with bench.without(0):
+            assert await bench.names() == ["f"]
+            with pytest.raises(OSError, match="is on b1; b0 has it whole: bring that back") as caught:
+                await bench.read("f")
+            assert caught.value.errno == errno.EIO
+        assert await bench.read("f") == b"whole"
+        await healed(bench)
+        with bench.without(0):
+            assert await bench.read("f") == b"whole"
+
+
+async def test_a_stale_copy_that_takes_new_bytes_is_no_version_of_its_own() -> None:
+    async with mirror(disks(2)) as bench:
+        await bench.write("f", b"old old old")
+        with bench.without(1):
+            await bench.write("f", b"new new new")
+        fd = await bench.open("f")
+        await bench.top.writev(bench.call, fd, b"NEW", 8)
+        await bench.top.flush(bench.call, fd)
+        with bench.without(0):
+            assert await readable(bench) == {}
+        await healed(bench)
+        assert await bench.read("f") == b"new new NEW"
+
+
+async def test_an_open_file_takes_no_change_where_only_a_part_of_it_is_in_reach() -> None:
+    async with mirror(disks(2)) as bench:
+        fd = await opened(bench)
+        bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
+        await bench.top.writev(bench.call, fd, b"whole", 0)
+        await bench.top.flush(bench.call, fd)
+        bench.switches[1].refuse = lambda fop, args: None
+        before = bench.bricks[1].image()
+        with bench.without(0):
+            with pytest.raises(OSError, match="only a part of") as caught:
+                await bench.top.writev(bench.call, fd, b"more", 3)
+            assert caught.value.errno == errno.EIO
+            assert bench.bricks[1].image() == before
+        await healed(bench)
+
+
+@pytest.mark.parametrize("replaces", [False, True])
+async def test_a_file_of_which_only_a_part_is_in_reach_can_be_removed_and_replaced(replaces: bool) -> None:
+    """Its caller has not seen the whole version, so that one is kept. With a replacement, a person decides."""
+    async with mirror(disks(2)) as bench:
+        bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
+        await bench.write("f", b"whole")
+        bench.switches[1].refuse = lambda fop, args: None
+        with bench.without(0):
+            if replaces:
+                await bench.write("g", b"saved again")
+                await bench.rename("g", "f")
+            else:
+                await bench.unlink("f")
+        assert bool((await afr_of(bench).heal()).split_brain) == replaces
+        assert (await afr_of(bench).heal(policy=Policy(source="b1"))).clean
+        there = await readable(bench)
+        assert sorted(there.values()) == ([b"saved again", b"whole"] if replaces else [b"whole"])
+        assert there["f"] == (b"saved again" if replaces else b"whole")
+
+
+async def part_on_a_full_disk(bench: Bench, takes: bytes, by_hand: bytes = b"") -> None:
+    """The second disk takes a part of an append and a new time, and then has no room."""
+    await bench.write("f", b"old")
+    fd, brick = Fd((await bench.find("f")).gfid, os.O_RDWR), bench.bricks[1]
+
+    def full(fop: str, args: tuple[Any, ...]) -> OSError | None:
+        if fop != "writev":
+            return None
+        brick.writev(Call(client=OUT_OF_BAND), fd, takes + by_hand, 3)
+        brick.setattr(Call(client=OUT_OF_BAND), Loc(fd.gfid), NewAttributes(mtime_ns=2 * 10**18))
+        return fail(errno.ENOSPC)
+
+    bench.switches[1].refuse = full
+    await bench.top.open(bench.call, Loc(fd.gfid), os.O_RDWR, fd)
+    await bench.top.writev(bench.call, fd, b" and new", 3)
+    await bench.top.flush(bench.call, fd)
+    bench.top.release(fd)
+    bench.switches[1].refuse = lambda fop, args: None
+
+
+@pytest.mark.parametrize("takes", [b"", b" and"])
+@pytest.mark.parametrize("then", ["removed", "replaced", "written"])
+async def test_the_part_that_a_full_disk_has_taken_does_not_come_back(then: str, takes: bytes) -> None:
+    async with mirror(disks(2)) as bench:
+        await part_on_a_full_disk(bench, takes)
+        with bench.without(1):
+            await bench.write("f" if then == "written" else "g", b"another")
+            if then != "written":
+                await (bench.unlink("f") if then == "removed" else bench.rename("g", "f"))
+        await healed(bench)
+        assert await readable(bench) == {"g" if then == "removed" else "f": b"another"}
+
+
+async def test_what_a_person_has_added_on_a_full_disk_is_kept() -> None:
+    async with mirror(disks(2)) as bench:
+        await part_on_a_full_disk(bench, b"", by_hand=b" and more than the volume has written")
+        with bench.without(1):
+            await bench.write("f", b"another")
+        await healed(bench)
+        assert sorted((await readable(bench)).values()) == [b"another", b"old and more than the volume has written"]
+
+
+# --- beside other healers and other copies ---------------------------------------------------------------------------
+
+
+async def test_a_mark_that_a_healer_of_glusterfs_has_left_goes_with_the_next_heal() -> None:
+    """Such a healer takes back the blame alone."""
+    async with mirror(disks(2)) as bench:
+        await bench.write("f", b"text")
+        loc = Loc((await bench.find("f")).gfid)
+        await bench.bricks[1].setxattr(bench.call, loc, {MARK: COUNTERS.pack(1, 0, 0)})
+        assert await bench.read("f") == b"text"
+        await healed(bench)
+
+
+async def test_a_stale_copy_is_not_taken_for_right_because_the_other_one_in_reach_is_incomplete() -> None:
+    """The third copy has the file whole."""
+    async with mirror(disks(3)) as bench:
+        await bench.write("f", b"old")
+        with bench.without(0):
+            await bench.write("f", b"new")
+        bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
+        await bench.write("f", b"newer")
+        bench.switches[1].refuse = lambda fop, args: None
+        with bench.without(2):
+            report = await afr_of(bench).heal()
+            assert not report.split_brain
+            assert await readable(bench) in ({}, {"f": b"newer"})
+        await healed(bench)
+        assert await bench.read("f") == b"newer"
+
+
+async def test_a_person_decides_about_a_part_once_the_whole_copy_is_lost_for_good() -> None:
+    stores = disks(2)
+    async with mirror(stores) as bench:
+        await bench.write("f", b"first half, second half")
+        bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
+        await bench.write("f", b"whole")
+        bench.switches[1].refuse = lambda fop, args: None
+        with bench.without(0):
+            await afr_of(bench).take_out("b0")
+    left = Switch("b1", (Memory("m1", store=stores[1]),))
+    async with Graph(Afr("mirror", (left,), self_heal_daemon=False)) as graph:
+        bench = Bench(graph, graph.top, [left], [])
+        report = await afr_of(bench).heal()
+        assert [item.reason for item in report.split_brain] == [NOWHERE_WHOLE]
+        gfid = (await bench.find("f")).gfid
+        assert (await afr_of(bench).heal(gfid, policy=Policy(source="b1"))).clean
+        assert await bench.read("f") == b""
+
+
+async def test_two_files_made_apart_are_a_conflict_though_a_full_disk_has_refused_one_before() -> None:
+    """That leaves a change of unknown outcome in the directory."""
+    stores = disks(2)
+    async with mirror(stores) as bench:
+        await bench.mkdir("d")
+        bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop in ("create", "mknod") else None
+        await bench.write("d/f", b"one")
+    async with mirror(stores, off=[0]) as bench:
+        await bench.write("d/f", b"other")
+    async with mirror(stores) as bench:
+        for _ in range(2):
+            with pytest.raises(OSError, match="different gfids"):
+                await bench.read("d/f")
+            with pytest.raises(OSError, match="different gfids"):
+                await bench.unlink("d/f")
+            report = await afr_of(bench).heal()
+            assert [each.name for item in report.split_brain for each in item.conflicts] == [b"f"]
+        assert not any("trusted.afr.dirty" in marks for marks in bench.marks())

@@ -1,0 +1,108 @@
+"""The names and values of afr's xattrs: ambiguous names, and damaged values on a root."""
+
+import random
+
+import anyio
+import pytest
+
+import volgraph
+from tests.support.cluster.bench import Switch
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Loc, XattropKind
+from volgraph.testing import run, simulated
+from volgraph.translators import Afr, Memory
+from volgraph.translators.cluster.afr.changelog import Field, Kind, packed, parse_key
+
+
+@pytest.mark.parametrize("field", Field)
+@pytest.mark.parametrize("name", ["m", "history", "a.b"])
+def test_a_key_is_parsed_into_its_name_and_field(name, field):
+    assert parse_key(field.key(name), [Field.IDENTITY.key(name)]) == (name, field)
+
+
+def test_a_root_key_without_its_mirror_is_the_identity_of_another():
+    assert parse_key("trusted.afr.a.history.volgraph-id") == ("a.history", Field.IDENTITY)
+    assert parse_key("user.history.volgraph-id") is None
+
+
+def opened(name, stores, seed, **options):
+    children = [Switch(replica, [Memory(f"{replica}-disk", store=store)]) for replica, store in stores.items()]
+    return volgraph.open(Afr(name, children, self_heal_daemon=False, **options), seams=simulated(seed))
+
+
+def new_stores(*names):
+    return {name: Memory(name).store for name in names}
+
+
+@pytest.mark.parametrize("other", ["music", "history", "copies", "used", "old.versions"])
+def test_the_disk_of_another_mirror_is_refused_whatever_its_name(other):
+    async def main():
+        ours, theirs = new_stores("a", "b"), new_stores("x", "y")
+        async with opened("photos", ours, 1) as vol:
+            await vol.write_bytes("/ours", b"ours")
+        async with opened(other, theirs, 2) as vol:
+            await vol.write_bytes("/theirs", b"theirs")
+        bricks = [Memory("a", store=ours["a"])], Switch("b", [Memory("disk", store=theirs["y"])], on=False)
+        async with volgraph.open(Afr("photos", [*bricks[0], bricks[1]]), seams=simulated(3)) as vol:
+            bricks[1].turn(True)
+            with pytest.raises(OSError, match=f"another mirror, {other} "):
+                await vol.heal(accept="b")
+        assert sorted(ours["a"].image()) == ["/", "/ours"]
+
+    run(main, seed=1)
+
+
+def test_a_write_is_announced_beside_a_replica_named_dirty():
+    async def main():
+        stores = new_stores("clean", "dirty")
+        async with opened("m", stores, 1) as vol, await vol.open("/f", "w") as file:
+            await file.write(b"text")
+            assert {"trusted.afr.m.volgraph-changes.dirty": (1, 0, 0)} in stores["clean"].marks().values()
+
+    run(main, seed=1)
+
+
+@pytest.mark.parametrize("renamed", ["dirty", "usb"])
+def test_stored_blame_against_a_replica_named_dirty_still_counts(renamed):
+    async def main():
+        stores = new_stores("clean", "dirty")
+        async with opened("m", stores, 1) as vol:
+            await vol.write_bytes("/f", b"the old and longer text")
+        async with volgraph.open(brick := Memory("clean", store=stores["clean"])) as vol:
+            await vol.write_bytes("/f", b"new")
+            loc = Loc((await brick.lookup(Call(), Loc(parent=ROOT_GFID, name=b"f"))).iatt.gfid)
+            await brick.xattrop(Call(), loc, XattropKind.ADD_ARRAY, {"trusted.afr.dirty": packed(Kind.DATA, 1)})
+        async with opened("m", {"clean": stores["clean"], renamed: stores["dirty"]}, 2) as vol:
+            assert (await vol.heal()).clean
+        assert [store.image()["/f"].content for store in stores.values()] == [b"new"] * 2
+
+    run(main, seed=1)
+
+
+def test_a_replica_name_that_ends_like_a_key_is_warned_of():
+    assert [len(Afr("m", [Memory("a"), Memory(name)]).warnings()) for name in ("b", "dirty", "b.dirty")] == [0, 1, 1]
+
+
+ROOT_FIELDS = [field for field in Field if field.value.endswith(Field.IDENTITY.value)]
+
+
+@pytest.mark.parametrize("key", [*(field.key("m") for field in ROOT_FIELDS), Field.GENERATION.key("m.0")])
+def test_a_malformed_value_on_one_root_leaves_the_volume_usable(key):
+    rng = random.Random(key)
+    values = [b"x", b"\0", b"9" * 5000, b"all\0" + b"9" * 5000, *(rng.randbytes(size) for size in (7, 8, 16, 24, 48))]
+
+    async def main(value):
+        stores = new_stores("a", "b", "c")
+        async with opened("m", stores, 1) as vol:
+            await vol.write_bytes("/f", b"text")
+        async with volgraph.open(brick := Memory("b", store=stores["b"])):
+            await brick.setxattr(Call(), ROOT_LOC, {key: value})
+        async with opened("m", stores, 2) as vol:
+            assert await vol.read_bytes("/f") == b"text"
+            await vol.write_bytes("/g", b"more")
+            await vol.heal(verify=True)
+            str(await vol.health())
+            await anyio.sleep(10)
+        assert sorted(stores["c"].image()) == ["/", "/f", "/g"]
+
+    for value in values:
+        run(lambda value=value: main(value), seed=1)

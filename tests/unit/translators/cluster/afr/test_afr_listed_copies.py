@@ -1,0 +1,124 @@
+"""The first listing after the start tells attributes at once of all objects whose copies are alike."""
+
+import pytest
+
+import volgraph
+from tests.support.cluster.bench import Switch
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Entry, Fd, Translator
+from volgraph.translators import Afr, Memory
+
+pytestmark = pytest.mark.anyio
+
+
+async def listed(top: Translator, size: int = 1 << 20) -> list[Entry]:
+    fd, found, offset = Fd(ROOT_GFID, is_dir=True), list[Entry](), 0
+    await top.opendir(Call(), ROOT_LOC, fd)
+    while True:
+        reply = await top.readdirp(Call(), fd, size, offset)
+        found += reply.entries
+        if reply.end:
+            top.release(fd)
+            return found
+        offset = reply.entries[-1].offset
+
+
+def reopened(*bricks: Memory) -> list[Switch]:
+    return [Switch(brick.name, [Memory(f"{brick.name}-brick", store=brick.store)]) for brick in bricks]
+
+
+@pytest.mark.parametrize("size", [1 << 20, 2000])
+async def test_one_question_to_each_copy_takes_the_place_of_the_lookups(anyio_backend: str, size: int) -> None:
+    a, b = Memory("a"), Memory("b")
+    async with volgraph.open(Afr("mirror", [a, b])) as volume:
+        for number in range(50):
+            await volume.write_bytes(f"/{number}", b"x" * number)
+    one, two = reopened(a, b)
+    async with volgraph.open(Afr("mirror", [one, two], self_heal_daemon=False)) as volume:
+        for switch in (one, two):
+            switch.seen.clear()
+        found = await listed(volume.graph.top, size)
+        assert {int(each.name): each.iatt and each.iatt.size for each in found} == {n: n for n in range(50)}
+        assert all(not each.xdata for each in found)
+        assert [switch.seen.count("lookup") for switch in (one, two)] == [1, 1]  # of the directory
+        if size == 1 << 20:
+            assert [switch.seen.count("readdirp") for switch in (one, two)] == [1, 1]
+            assert "readdir" not in one.seen + two.seen
+
+
+async def test_what_is_not_alike_has_to_be_looked_up(anyio_backend: str) -> None:
+    a, b = Memory("a"), Memory("b")
+    async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as volume:
+        for name in ("good", "missed", "edited"):
+            await volume.write_bytes(f"/{name}", b"text")
+    async with volgraph.open(Afr("mirror", (switches := reopened(a, b)), self_heal_daemon=False)) as volume:
+        switches[1].turn(False)
+        await volume.write_bytes("/missed", b"TEXT")
+        await volume.write_bytes("/new", b"text")
+    async with volgraph.open(Memory("b", store=b.store)) as volume:
+        await volume.write_bytes("/edited", b"longer text")
+    async with volgraph.open(Afr("mirror", reopened(a, b), self_heal_daemon=False)) as volume:
+        found = await listed(volume.graph.top)
+        assert {each.name for each in found} == {b"good", b"missed", b"edited", b"new"}
+        assert {each.name for each in found if each.iatt is not None} == {b"good"}
+
+
+async def test_an_edit_on_one_disk_is_noticed_though_the_file_was_known(anyio_backend: str) -> None:
+    a, b = Memory("a"), Memory("b")
+    async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as volume:
+        for name in ("good", "edited"):
+            await volume.write_bytes(f"/{name}", b"text")
+        top = volume.graph.top
+        assert all(each.iatt is not None for each in await listed(top))
+        async with volgraph.open(Memory("person", store=b.store)) as disk:
+            await disk.write_bytes("/edited", b"longer text")
+        assert [each.name for each in await listed(top) if each.iatt is None] == [b"edited"]
+
+
+async def test_a_copy_that_is_known_to_be_behind_says_nothing(anyio_backend: str) -> None:
+    """One copy lists the directory. If that is the good one, its attributes count."""
+    sizes = []
+    for behind in (0, 1):
+        switches = [Switch(name, [Memory(f"{name}-brick")]) for name in "ab"]
+        async with volgraph.open(Afr("mirror", switches, self_heal_daemon=False)) as volume:
+            await volume.write_bytes("/f", b"text")
+            switches[behind].turn(False)
+            await volume.write_bytes("/f", b"longer text")
+            switches[behind].turn(True)
+            await volume.stat("/f")
+            (entry,) = await listed(volume.graph.top)
+            sizes.append(entry.iatt and entry.iatt.size)
+    assert set(sizes) == {None, 11}
+
+
+async def test_one_copy_lists_a_volume_of_a_cluster_while_none_is_blamed(anyio_backend: str) -> None:
+    """A cluster marks what a copy misses. So no other copy is compared with the one that is asked."""
+    for behind in (0, 1):
+        a, b = Memory("a"), Memory("b")
+        async with volgraph.open(Afr("mirror", [a, b])) as volume:
+            for number in range(50):
+                await volume.write_bytes(f"/{number}", b"x" * number)
+        switches = reopened(a, b)
+        of_a_cluster = Afr("mirror", switches, known_children=False, self_heal_daemon=False)
+        async with volgraph.open(of_a_cluster) as volume:
+            found = await listed(volume.graph.top, 2000)
+            assert {int(each.name): each.iatt and each.iatt.size for each in found} == {n: n for n in range(50)}
+            assert sorted("readdirp" in switch.seen for switch in switches) == [False, True]
+
+            switches[behind].turn(False)
+            await volume.write_bytes("/7", b"longer text")
+            switches[behind].turn(True)
+            (seventh,) = [each for each in await listed(volume.graph.top, 2000) if each.name == b"7"]
+            assert seventh.iatt is None or seventh.iatt.size == 11
+
+
+async def test_an_arbiter_lists_no_directory(anyio_backend: str) -> None:
+    """It would tell no sizes, so that each file had to be looked up."""
+    switches = [Switch(name, [Memory(f"{name}-brick")]) for name in "abc"]
+    async with volgraph.open(Afr("mirror", switches, arbiter_count=1, known_children=False)) as volume:
+        for number in range(10):
+            await volume.mkdir(f"/{number}")
+            await volume.write_bytes(f"/{number}/f", b"text")
+            for switch in switches:
+                switch.seen.clear()
+            assert [entry.stat().st_size async for entry in volume.scandir(f"/{number}")] == [4]
+            assert "readdirp" not in switches[2].seen

@@ -1,0 +1,54 @@
+"""Bricks of GlusterFS list the names that a copy has missed, but not which copy it was."""
+
+from typing import Any
+
+import attrs
+import pytest
+
+import volgraph
+from tests.support.cluster.bench import Switch
+from volgraph.graph import ReadyReply, Xattrs
+from volgraph.graph.missed import EVERY_COPY, MISSED_KEY, UNKNOWN, Missed, pack, unpack
+from volgraph.translators import Afr, Memory
+
+pytestmark = pytest.mark.anyio
+
+
+@attrs.define(eq=False)
+class NamesOnly(Switch):
+    """A brick that tells of its record only the names."""
+
+    def relay(self, fop: Any, call: Any, *args: Any, **more: Any) -> Any:
+        answer = super().relay(fop, call, *args, **more)
+        if fop.__name__ == "getxattr" and args[1] == MISSED_KEY:
+            names = sorted({entry.name for entry in unpack(answer.value.values[MISSED_KEY]) if entry.name})
+            return ReadyReply(Xattrs({MISSED_KEY: pack(Missed(name, EVERY_COPY, UNKNOWN) for name in names)}))
+        return answer
+
+
+async def test_three_copies_are_healed_by_such_lists(anyio_backend: str) -> None:
+    """Two good copies list the same names. That must not make all three count as outdated: nothing would be healed."""
+    a, b, c = (NamesOnly(name, [Memory(f"{name}-brick")]) for name in "abc")
+    async with volgraph.open(Afr("mirror", [a, b, c], self_heal_daemon=False)) as volume:
+        for name in ("moved", "removed", "kept"):
+            await volume.write_bytes(f"/{name}", name.encode())
+        for name in ("/folder", "/other", "/into"):
+            await volume.makedirs(f"{name}/in {name[1:]}")
+        b.turn(False)
+        await volume.rename("/folder", "/renamed")
+        await volume.rename("/other", "/into/other")
+        await volume.rename("/moved", "/there")
+        await volume.unlink("/removed")
+        await volume.write_bytes("/new", b"new")
+        await volume.mkdir("/directory")
+        b.turn(True)
+
+        report = await volume.heal()
+
+        assert (report.pending, report.split_brain, report.failed) == ([], [], [])
+        a.turn(False)
+        c.turn(False)
+    async with volgraph.open(Afr("alone", [Memory("brick", store=b.child.store)])) as volume:
+        assert sorted(await volume.listdir("/")) == ["directory", "into", "kept", "new", "renamed", "there"]
+        assert (await volume.listdir("/renamed"), await volume.listdir("/into/other")) == (["in folder"], ["in other"])
+        assert await volume.read_bytes("/there") == b"moved"

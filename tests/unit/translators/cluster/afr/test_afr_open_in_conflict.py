@@ -1,0 +1,72 @@
+"""A file is open while its copies are in conflict. No caller goes on with another version than the one it has seen."""
+
+import errno
+
+import pytest
+
+from tests.support.cluster.bench import Bench, afr_of, clients, healed, mirror, opened
+from volgraph.graph import Fd, Flock, LockCommand, LockType
+from volgraph.translators.cluster.afr.healing.resolving import Policy
+
+pytestmark = pytest.mark.anyio
+
+
+async def open_on_the_second_alone(bench: Bench) -> Fd:
+    await bench.write("f", b"old")
+    with bench.without(1):
+        await bench.write("f", b"first")
+    with bench.without(0):
+        return await opened(bench, b"second")
+
+
+async def is_refused(bench: Bench, fd: Fd) -> bool:
+    """Reads, writes and locks, all or none."""
+    top, call, errors = bench.top, bench.call, set()
+    for fop, args in ((top.readv, (9, 0)), (top.writev, (b"!", 0)), (top.lk, (LockCommand.SET, Flock()))):
+        try:
+            await fop(call, fd, *args)
+            errors.add(0)
+        except OSError as error:
+            errors.add(error.errno)
+    await top.lk(call, fd, LockCommand.SET, Flock(type=LockType.UNLOCK))
+    await top.flush(call, fd)
+    top.release(fd)
+    assert errors in ({0}, {errno.EIO})
+    return errors == {errno.EIO}
+
+
+@pytest.mark.parametrize("listed_first", [False, True])
+@pytest.mark.parametrize(("winner", "refused", "then"), [("b0", True, b"first"), ("b1", False, b"!econd")])
+async def test_only_who_has_seen_the_version_that_wins_goes_on(
+    winner: str, refused: bool, then: bytes, listed_first: bool
+) -> None:
+    async with mirror() as bench:
+        fd = await open_on_the_second_alone(bench)
+        if listed_first:
+            assert (await afr_of(bench).heal()).split_brain
+        assert (await afr_of(bench).heal(policy=Policy(source=winner))).clean
+
+        assert await is_refused(bench, fd) == refused
+        assert await bench.read("f") == then
+
+
+async def test_a_program_that_has_seen_the_conflict_does_not_go_on_after_another_one_has_decided() -> None:
+    async with clients() as (bench, other):
+        fd = await open_on_the_second_alone(bench)
+        assert (await afr_of(bench).heal()).split_brain
+        assert (await afr_of(other).heal(policy=Policy(source="b0"))).clean
+
+        assert await is_refused(bench, fd)
+        assert await bench.read("f") == b"first"
+
+
+async def test_copies_that_blame_each_other_and_are_equal_disturb_nobody() -> None:
+    async with mirror() as bench:
+        await bench.write("f", b"old")
+        with bench.without(1):
+            await bench.write("f", b"same")
+        with bench.without(0):
+            fd = await opened(bench, b"same")
+        await healed(bench)
+
+        assert not await is_refused(bench, fd)

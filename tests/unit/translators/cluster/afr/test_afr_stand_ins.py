@@ -1,0 +1,370 @@
+"""Fewer copies of some files: the other children have the names, vote, and never give data."""
+
+import errno
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+from tests.support.cluster.bench import Bench, Switch, afr_of, mirror
+from tests.support.cluster.identity_bench import mirror as reopened
+from volgraph.graph import ROOT_GFID, Graph, Loc, NewAttributes, link
+from volgraph.translators import Afr, Memory
+from volgraph.translators.cluster.afr.healing.resolving import Policy
+from volgraph.translators.cluster.afr.verdict import Quorum
+from volgraph.translators.cluster.afr.wanted_copies import WantedCopies
+from volgraph.translators.storage.memory import MemoryStore
+from volgraph.volspec import SpecError, parse
+
+pytestmark = pytest.mark.anyio
+
+PATTERN = "*.pdf:3,*:2"
+
+
+def sizes(bench: Bench, name: str) -> list[int | None]:
+    """What each brick holds at a name of the root; None: it has no such name."""
+    found = [brick.store.inodes[ROOT_GFID].names.get(name.encode()) for brick in bench.bricks]
+    return [None if inode is None else inode.st.st_size for inode in found]
+
+
+async def is_healthy(bench: Bench) -> bool:
+    return not (await afr_of(bench).pending()).pending
+
+
+async def refused(what: Any) -> int:
+    with pytest.raises(OSError) as error:
+        await what
+    assert error.value.errno is not None
+    return error.value.errno
+
+
+async def test_every_copy_has_the_name_and_some_have_the_bytes() -> None:
+    async with mirror(4, replicate=PATTERN) as bench:
+        await bench.write("x.txt", b"hello")
+        await bench.write("y.pdf", b"hello")
+
+        assert sizes(bench, "x.txt") == [5, 5, 0, 0]
+        assert sizes(bench, "y.pdf") == [5, 5, 5, 0]
+        assert (await bench.find("x.txt")).size == 5
+        assert await bench.read("x.txt") == b"hello"
+        assert await is_healthy(bench)
+
+
+def test_capital_letters_make_no_difference() -> None:
+    wanted = WantedCopies.parse("*.pdf:3,*:2", 4)
+    assert [wanted.of(name) for name in (b"a.pdf", b"A.PDF", b"A.PDX")] == [3, 3, 2]
+
+
+async def test_a_person_decides_about_bytes_only_while_a_copy_of_them_is_up() -> None:
+    async with mirror(3, replicate="*:1") as bench:
+        await bench.write("f", b"hello")
+        gfid = (await bench.find("f")).gfid
+        unfinished = {"trusted.afr.dirty": (1).to_bytes(4, "big") + bytes(8)}
+        await bench.bricks[1].setxattr(bench.call, Loc(gfid), unfinished)
+        with bench.without(0):
+            (left,) = (await afr_of(bench).heal(gfid, policy=Policy("largest"))).pending
+            assert left.reason == "b0 must be up first: no copy here has all bytes"
+        assert await bench.read("f") == b"hello"
+
+
+async def test_a_copy_with_bytes_misses_a_write_and_is_healed() -> None:
+    async with mirror(4, replicate=PATTERN) as bench:
+        await bench.write("x.txt", b"hello")
+        with bench.without(0):
+            await bench.write("x.txt", b"later")
+            await bench.write("new", b"new")
+            assert await bench.read("x.txt") == b"later"
+        assert await bench.read("x.txt") == b"later"
+        assert (await afr_of(bench).heal()).clean
+
+        assert sizes(bench, "x.txt") == [5, 5, 0, 0]
+        assert sizes(bench, "new") == [3, 3, 0, 0]
+        with bench.without(1):
+            assert await bench.read("x.txt") == b"later"
+        assert await is_healthy(bench)
+
+
+async def test_a_stand_in_misses_no_write() -> None:
+    async with mirror(4, replicate=PATTERN) as bench:
+        await bench.write("x.txt", b"hello")
+        with bench.without(2):
+            await bench.write("x.txt", b"later")
+
+        assert await is_healthy(bench)
+
+
+async def test_a_stand_in_misses_a_new_file_and_gets_only_its_name() -> None:
+    async with mirror(4, replicate=PATTERN) as bench:
+        with bench.without(2):
+            await bench.write("x.txt", b"hello")
+            await bench.top.setattr(bench.call, Loc((await bench.find("x.txt")).gfid), NewAttributes(mode=0o600))
+        assert not await is_healthy(bench)
+        assert (await afr_of(bench).heal()).clean
+
+        assert sizes(bench, "x.txt") == [5, 5, 0, 0]
+        assert await is_healthy(bench)
+        inode = bench.bricks[2].store.inodes[ROOT_GFID].names[b"x.txt"]
+        assert inode.st.st_mode & 0o7777 == 0o600
+        assert len({str(brick.marks()) for brick in bench.bricks}) == 1
+
+
+async def test_without_the_bytes_there_is_an_error_and_never_an_empty_file() -> None:
+    async with mirror(4, replicate=PATTERN, quorum_type="none") as bench:
+        await bench.write("x.txt", b"hello")
+        fd = await bench.open("x.txt")
+        with bench.without(0), bench.without(1):
+            assert await refused(bench.top.readv(bench.call, fd, 10, 0)) == errno.ENOTCONN
+            assert await refused(bench.top.writev(bench.call, fd, b"x", 0)) == errno.ENOTCONN
+            assert await refused(bench.top.fstat(bench.call, fd)) == errno.ENOTCONN
+            assert await refused(bench.find("x.txt")) == errno.ENOTCONN
+            assert await bench.names() == ["x.txt"]
+
+        assert await bench.read("x.txt") == b"hello"
+
+
+async def test_a_stand_in_knows_which_copy_is_old() -> None:
+    async with mirror(3, replicate="*:2") as bench:
+        await bench.write("x.txt", b"hello")
+        with bench.without(0):
+            await bench.write("x.txt", b"later!")
+        with bench.without(1):
+            assert await refused(bench.find("x.txt")) == errno.ENOTCONN
+            assert await refused(bench.write("x.txt", b"oops")) == errno.ENOTCONN
+            report = await afr_of(bench).heal()
+            assert not report.clean
+            assert not report.split_brain
+
+        assert await bench.read("x.txt") == b"later!"
+        assert (await afr_of(bench).heal()).clean
+        assert sizes(bench, "x.txt") == [6, 6, 0]
+
+
+async def test_all_that_would_hold_the_bytes_are_away() -> None:
+    async with mirror(3, replicate="*:1") as bench:
+        with bench.without(0):
+            await bench.write("x.txt", b"hello")
+            assert await bench.read("x.txt") == b"hello"
+        assert (await afr_of(bench).heal()).clean
+
+        assert sizes(bench, "x.txt") == [5, 5, 5]
+
+
+async def test_times_of_writes_are_those_of_a_copy_with_bytes() -> None:
+    async with mirror(3, replicate="*:2") as bench:
+        await bench.write("x.txt", b"hello")
+        inode = bench.bricks[0].store.inodes[ROOT_GFID].names[b"x.txt"]
+        inode.restat(st_mtime_ns=inode.st.st_mtime_ns + 10**12)
+        other = bench.bricks[1].store.inodes[ROOT_GFID].names[b"x.txt"]
+        other.restat(st_mtime_ns=inode.st.st_mtime_ns)
+        assert (await afr_of(bench).heal(full=True)).clean
+
+        assert (await bench.find("x.txt")).mtime_ns == inode.st.st_mtime_ns
+
+
+async def test_no_stand_in_answers_a_rename_a_link_or_a_create() -> None:
+    async with mirror(3, replicate="*:1") as bench:
+        await bench.write("x.txt", b"hello")
+        gfid = (await bench.find("x.txt")).gfid
+        old, new = Loc(parent=ROOT_GFID, name=b"x.txt"), Loc(parent=ROOT_GFID, name=b"y.txt")
+
+        assert (await bench.top.link(bench.call, Loc(gfid), new)).iatt.size == 5
+        assert (await bench.top.rename(bench.call, old, Loc(parent=ROOT_GFID, name=b"z.txt"))).iatt.size == 5
+        await bench.create("z.txt", os.O_RDWR)
+        assert (await bench.find("z.txt")).size == 5
+
+
+# --- the number of copies changes ------------------------------------------------------------------------------------
+
+
+@asynccontextmanager
+async def opened(stores: list[MemoryStore], pattern: str, off: tuple[int, ...] = ()) -> AsyncIterator[Bench]:
+    """The same disks, and perhaps another pattern."""
+    async with reopened(stores, off=off, replicate=pattern) as bench:
+        await bench.graph.heard_from_all(5)
+        yield bench
+
+
+async def disks_with(pattern: str, *names: str, count: int = 3) -> list[MemoryStore]:
+    stores = [MemoryStore() for _ in range(count)]
+    async with opened(stores, pattern) as bench:
+        for name in names:
+            await bench.write(name, b"hello")
+    return stores
+
+
+async def test_a_name_that_wants_more_copies_gets_them() -> None:
+    async with mirror(4, replicate=PATTERN) as bench:
+        await bench.write("x.txt", b"hello")
+        await bench.rename("x.txt", "x.pdf")
+        assert sizes(bench, "x.pdf") == [5, 5, 5, 0]
+        await bench.rename("x.pdf", "x.txt")
+        assert sizes(bench, "x.txt") == [5, 5, 5, 0]
+        await bench.write("y.txt", b"hello")
+        await bench.link("y.txt", "y.pdf")
+
+        assert sizes(bench, "y.txt") == [5, 5, 5, 0]
+        assert await is_healthy(bench)
+
+
+async def test_a_copy_that_is_wanted_and_away_gets_its_bytes_later() -> None:
+    async with mirror(4, replicate=PATTERN) as bench:
+        await bench.write("x.txt", b"hello")
+        with bench.without(2):
+            await bench.rename("x.txt", "x.pdf")
+        assert sizes(bench, "x.txt") == [None, None, 0, None]
+        with bench.without(0):
+            assert await bench.read("x.pdf") == b"hello"
+        assert (await afr_of(bench).heal()).clean
+
+        assert sizes(bench, "x.pdf") == [5, 5, 5, 0]
+        assert await is_healthy(bench)
+
+
+async def test_who_missed_that_more_copies_are_wanted_does_not_hide_them() -> None:
+    async with mirror(4, replicate=PATTERN) as bench:
+        await bench.write("x.txt", b"hello")
+        with bench.without(3):
+            await bench.rename("x.txt", "x.pdf")
+        assert (await afr_of(bench).heal()).clean
+
+        with bench.without(0), bench.without(1):
+            afr_of(bench).copies.quorum = Quorum(4, 1)
+            assert await bench.read("x.pdf") == b"hello"
+
+
+async def test_fewer_copies_are_wanted_and_one_is_away() -> None:
+    stores = await disks_with("*:2", "x.txt")
+    async with opened(stores, "*:1", off=(1,)) as bench:
+        report = await afr_of(bench).heal()
+
+        assert [item.reason for item in report.pending] == ["surplus copies of files stay until b1 is back"]
+        assert sizes(bench, "x.txt") == [5, 5, 0]
+
+
+async def test_fewer_copies_are_wanted_and_all_are_there() -> None:
+    stores = await disks_with("*:2", "x.txt")
+    async with opened(stores, "*:1") as bench:
+        assert (await afr_of(bench).heal()).clean
+        assert sizes(bench, "x.txt") == [5, 0, 0]
+        assert await bench.read("x.txt") == b"hello"
+        assert not (await afr_of(bench).heal()).healed
+
+
+async def test_the_copy_that_stays_is_healed_before_another_one_goes() -> None:
+    stores = await disks_with("*:2", "x.txt")
+    async with opened(stores, "*:2", off=(0,)) as bench:
+        await bench.write("x.txt", b"later!")
+    async with opened(stores, "*:1") as bench:
+        assert (await afr_of(bench).heal()).clean
+        assert sizes(bench, "x.txt") == [6, 0, 0]
+        assert await bench.read("x.txt") == b"later!"
+
+
+async def test_more_copies_are_wanted() -> None:
+    stores = await disks_with("*:1", "x.txt", "y.txt")
+    async with opened(stores, "y*:2") as bench:
+        assert (await afr_of(bench).heal()).clean
+        assert sizes(bench, "x.txt") == [5, 5, 5]
+        assert sizes(bench, "y.txt") == [5, 5, 0]
+    async with opened(stores, "") as bench:
+        assert (await afr_of(bench).heal()).clean
+        assert sizes(bench, "y.txt") == [5, 5, 5]
+        assert not any(bench.marks())
+
+
+# --- specs -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("options", "wrong", "hint"),
+    [
+        ("replicate *.pdf", "'*.pdf' is not a pattern with a number", "write *.pdf:3,*:2"),
+        ("replicate *:4", "'*:4' asks for 4 copies, and there are 3 children", "write *.pdf:3,*:2"),
+        ("replicate *:0", "'*:0' asks for 0 copies", "write *.pdf:3,*:2"),
+        ("replicate *:2\n  option known-children off", "a healer of GlusterFS", "*:3"),
+        ("replicate *:2\n  option afr-pending-xattr a,b,c", "a healer of GlusterFS", "*:3"),
+        ("arbiter-count 1", "only GlusterFS makes 'c' an arbiter", "set replicate to *:2"),
+        ("arbiter-count 1\n  option known-children off\n  option replicate *:1", "holds no bytes anyway", "*:3"),
+    ],
+)
+def test_what_cannot_be_done_is_refused_with_what_to_write(options: str, wrong: str, hint: str) -> None:
+    bricks = "".join(f"volume {name}\n  type storage/memory\nend-volume\n" for name in "abc")
+    spec = parse(f"{bricks}volume m\n  type cluster/afr\n  option {options}\n  subvolumes a b c\nend-volume\n")
+    with pytest.raises(SpecError) as caught:
+        link(spec)
+
+    assert wrong in str(caught.value)
+    assert hint in str(caught.value)
+    assert all(problem.position is not None for problem in caught.value.problems)
+
+
+async def test_a_pattern_that_asks_for_every_copy_changes_nothing() -> None:
+    async with mirror(3, replicate="*:3") as bench:
+        await bench.write("x.txt", b"hello")
+
+        assert bench.images_equal()
+        assert not any(bench.marks())
+
+
+# --- disks that are replaced or lost ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("replaced", range(3))
+async def test_a_replaced_disk_gets_what_it_is_to_hold(replaced: int) -> None:
+    stores = await disks_with("y*:3,*:2", "x.txt", "y.txt")
+    stores[replaced] = MemoryStore()
+    async with opened(stores, "y*:3,*:2") as bench:
+        assert await bench.read("x.txt") == b"hello"
+        await afr_of(bench).accept(f"b{replaced}")
+        assert (await afr_of(bench).heal()).clean
+
+        assert sizes(bench, "x.txt") == [5, 5, 0]
+        assert sizes(bench, "y.txt") == [5, 5, 5]
+        assert await is_healthy(bench)
+
+
+async def test_the_only_disk_with_the_bytes_is_replaced_and_no_file_is_empty() -> None:
+    stores = await disks_with("*:1", "x.txt", "y.txt")
+    stores[0] = MemoryStore()
+    async with opened(stores, "*:1") as bench:
+        await afr_of(bench).accept("b0")
+        report = await afr_of(bench).heal()
+
+        assert len(report.split_brain) == 2
+        assert await refused(bench.read("x.txt")) == errno.EIO
+        await afr_of(bench).heal((await bench.find("y.txt")).gfid, policy=Policy(source="b0"))
+        assert await bench.read("y.txt") == b""
+        await bench.unlink("x.txt")
+        await bench.write("x.txt", b"again")
+        assert await bench.read("x.txt") == b"again"
+        assert (await afr_of(bench).heal()).clean
+        assert await is_healthy(bench)
+
+
+async def test_a_disk_is_forgotten_and_the_next_one_takes_its_place() -> None:
+    stores = await disks_with("*:2", "x.txt")
+    async with opened(stores, "*:2", off=(0,)) as bench:
+        await afr_of(bench).take_out("b0")
+    switches = [Switch(f"b{number}", (Memory(f"m{number}", store=stores[number]),)) for number in (1, 2)]
+    top = Afr("mirror", switches, replicate="*:2", self_heal_daemon=False)
+    async with Graph(top) as graph:
+        bench = Bench(graph, top, switches, [switch.child for switch in switches])
+        assert await bench.read("x.txt") == b"hello"
+        assert (await top.heal()).clean
+
+        assert sizes(bench, "x.txt") == [5, 5]
+
+
+async def test_a_write_to_a_file_that_a_heal_has_just_made_goes_to_no_stand_in() -> None:
+    async with mirror(3, replicate="*:2") as bench:
+        with bench.without(1):
+            await bench.write("x.txt", b"hello")
+        await afr_of(bench).crawler.settle(ROOT_GFID, b"x.txt")
+        assert sizes(bench, "x.txt") == [5, 0, 0]
+
+        await bench.write("x.txt", b"hello again")
+
+        assert (await afr_of(bench).heal()).clean
+        assert sizes(bench, "x.txt") == [11, 11, 0]

@@ -1,0 +1,276 @@
+"""With strict-reads nothing that was read once is unread, whoever reads, and whichever copies it reaches."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import combinations, permutations
+from typing import Any
+
+import anyio
+import attrs
+import pytest
+
+from tests.support.cluster.bench import Bench, Gate, clients, mirror
+from volgraph.graph import ROOT_GFID, Fd, Iatt, Loc, fail
+
+pytestmark = pytest.mark.anyio
+
+PAIRS = list(combinations(range(3), 2))
+
+
+async def test_a_copy_that_another_client_has_left_behind_is_not_read() -> None:
+    """F50."""
+    async with clients(read_subvolume="b1", strict_reads=True, quorum_type="none") as (writer, reader):
+        await writer.write("f", b"old")
+        fd = await reader.open("f")
+        assert bytes((await reader.top.readv(reader.call, fd, 9, 0)).data) == b"old"
+        writer.switches[1].turn(False)
+        await writer.write("f", b"new")
+
+        assert bytes((await reader.top.readv(reader.call, fd, 9, 0)).data) == b"new"
+
+
+async def listed(reader: Bench, size: int = 1 << 16) -> dict[bytes, Iatt | None]:
+    """The entries of the root, in pieces of at most so many bytes."""
+    fd, found, offset = Fd(ROOT_GFID, is_dir=True), dict[bytes, Iatt | None](), 0
+    await reader.top.opendir(reader.call, Loc(ROOT_GFID), fd)
+    while True:
+        page = await reader.top.readdirp(reader.call, fd, size, offset)
+        found |= {entry.name: entry.iatt for entry in page.entries}
+        if page.end:
+            return found
+        offset = page.entries[-1].offset
+
+
+async def test_a_listing_tells_no_size_of_a_copy_that_another_client_has_left_behind() -> None:
+    """It tells none at all, so the caller looks the names up."""
+    async with clients(copies=3, read_subvolume="b1", strict_reads=True) as (writer, reader):
+        await writer.write("f", b"old")
+        assert (await reader.find("f")).size == 3
+        writer.switches[1].turn(False)
+        await writer.write("f", b"newer")
+
+        assert await listed(reader) == {b"f": None}
+        assert (await reader.find("f")).size == 5
+
+
+async def test_a_name_that_only_a_minority_has_is_listed_on_no_page() -> None:
+    async with mirror(3, strict_reads=True, read_subvolume="b1") as bench:
+        names = {b"file-%d" % number for number in range(9)}
+        for name in sorted(names):
+            await bench.write(name.decode(), b"")
+        await bench.bricks[0].mknod(bench.requesting(), await bench.loc("minority"), 0o100644, 0, 0)
+
+        for size in (100, 1 << 16):
+            assert (await listed(bench, size)).keys() == names
+
+
+async def test_without_strict_reads_that_copy_may_be_read() -> None:
+    """So that the test above shows something."""
+    async with clients(read_subvolume="b1", quorum_type="none") as (writer, reader):
+        await writer.write("f", b"old")
+        fd = await reader.open("f")
+        await reader.top.readv(reader.call, fd, 9, 0)
+        writer.switches[1].turn(False)
+        await writer.write("f", b"new")
+
+        assert bytes((await reader.top.readv(reader.call, fd, 9, 0)).data) == b"old"
+
+
+async def contents(reader: Bench) -> object:
+    return await reader.read("f")
+
+
+async def size_at_the_name(reader: Bench) -> object:
+    return (await reader.find("f")).size
+
+
+async def size_of_the_object(reader: Bench) -> object:
+    return (await reader.top.stat(reader.call, Loc((await reader.find("f")).gfid))).iatt.size
+
+
+async def size_of_the_open_file(reader: Bench) -> object:
+    return (await reader.top.fstat(reader.call, await reader.open("f"))).iatt.size
+
+
+@pytest.mark.parametrize(
+    ("look", "text"),
+    [
+        (contents, b"new"),
+        (contents, b"newer"),
+        (size_at_the_name, b"newer"),
+        (size_of_the_object, b"newer"),
+        (size_of_the_open_file, b"newer"),
+    ],
+)
+@pytest.mark.parametrize("reached", range(3))
+async def test_a_write_that_failed_is_seen_by_all_readers_or_by_none(
+    reached: int, look: Callable[[Bench], Awaitable[object]], text: bytes
+) -> None:
+    """I03: it reached one copy only; readers come one after the other, each of which reaches another two."""
+    for order in permutations(PAIRS):
+        async with clients(4, copies=3, strict_reads=True) as (writer, *readers):
+            await writer.write("f", b"old")
+            fd = await writer.open("f")
+            for number, switch in enumerate(writer.switches):
+                if number != reached:
+                    switch.refuse = lambda name, args: fail(errno.ENOTCONN) if name == "writev" else None
+            with pytest.raises(OSError):
+                await writer.top.writev(writer.call, fd, text, 0)
+            for switch in writer.switches:
+                switch.turn(False)
+            seen = []
+            for reader, pair in zip(readers, order, strict=True):
+                for number in set(range(3)) - set(pair):
+                    reader.switches[number].turn(False)
+                with suppress(OSError):  # better than a guess
+                    seen.append(await look(reader))
+            readers[0].switches[({0, 1, 2} - set(order[0])).pop()].turn(True)
+            seen.append(await look(readers[0]))
+
+            assert len(set(seen)) == 1
+
+
+@pytest.mark.parametrize("attributes", [True, False])
+async def test_a_write_that_begins_after_the_copies_were_asked_is_seen_by_all_readers_or_by_none(
+    attributes: bool,
+) -> None:
+    """I03: it fails on the copies that a heal takes for right, and the reader is just about to ask the other one."""
+    async with clients(3, copies=3, strict_reads=True, read_subvolume="b2") as (writer, early, late):
+        await writer.write("f", b"old")
+        fd, theirs = await writer.open("f"), await early.open("f")
+        for switch in writer.switches[:2]:
+            switch.refuse = lambda name, args: fail(errno.ENOTCONN) if name == "writev" else None
+        slow, relay = early.switches[2], early.switches[2].relay
+
+        async def after_the_write(fop: Any, *args: Any) -> Any:
+            with pytest.raises(OSError):
+                await writer.top.writev(writer.call, fd, b"new", 0)
+            for switch in writer.switches:
+                switch.turn(False)
+            return await relay(fop, *args)
+
+        def once(fop: Any, *args: Any, **kwargs: Any) -> Any:
+            if fop.__name__ != "readv":
+                return relay(fop, *args, **kwargs)
+            slow.relay = relay  # type: ignore[method-assign]
+            return after_the_write(fop, *args)
+
+        slow.relay = once  # type: ignore[method-assign]
+        call = attrs.evolve(early.call, attributes=attributes)
+        seen = bytes((await early.top.readv(call, theirs, 9, 0)).data)
+
+        assert not writer.switches[0].on
+        assert await late.read("f") == seen
+
+
+async def test_what_a_failed_write_has_left_is_healed_by_whoever_reads_it() -> None:
+    async with mirror(3, strict_reads=True) as bench:
+        await bench.write("f", b"old")
+        fd = await bench.open("f")
+        for switch in bench.switches[:2]:
+            switch.refuse = lambda name, args: fail(errno.EIO) if name == "writev" else None
+        with pytest.raises(OSError):
+            await bench.top.writev(bench.call, fd, b"new", 0)
+        for switch in bench.switches:
+            switch.refuse = lambda name, args: None
+
+        assert await bench.read("f") in (b"old", b"new")
+        assert bench.images_equal()
+        assert bench.marks() == [{}, {}, {}]
+
+
+@pytest.mark.both_loops
+async def test_a_change_under_way_is_waited_for() -> None:
+    async with clients(strict_reads=True, post_op_delay=3600) as (writer, reader):
+        await writer.write("f", b"old")
+        theirs = await reader.open("f")
+        fd = await writer.open("f")
+        gate = Gate(writer.switches[1], "writev")
+        seen: list[bytes] = []
+
+        async def read() -> None:
+            seen.append(bytes((await reader.top.readv(reader.call, theirs, 9, 0)).data))
+
+        with anyio.fail_after(5):
+            async with gate.holding(writer.top.writev, writer.call, fd, b"new", 0) as group:
+                group.start_soon(read)
+                await anyio.wait_all_tasks_blocked()
+                assert seen == []
+                gate.open()
+
+        assert seen == [b"new"]
+
+
+async def test_below_a_quorum_nothing_is_read() -> None:
+    async with mirror(3, strict_reads=True) as bench:
+        await bench.write("f", b"old")
+        bench.switches[0].turn(False)
+        assert await bench.read("f") == b"old"
+        bench.switches[1].turn(False)
+        with pytest.raises(OSError) as caught:
+            await bench.read("f")
+
+        assert caught.value.errno == errno.ENOTCONN
+
+
+async def test_one_who_writes_reads_without_closing() -> None:
+    async with mirror(strict_reads=True, post_op_delay=3600) as bench:
+        await bench.write("f", b"old")
+        fd = await bench.open("f")
+        await bench.top.writev(bench.call, fd, b"new", 0)
+        began = [len(switch.seen) for switch in bench.switches]
+
+        assert bytes((await bench.top.readv(bench.call, fd, 9, 0)).data) == b"new"
+        asked = [switch.seen[start:] for switch, start in zip(bench.switches, began, strict=True)]
+        assert sorted(asked) == [["lookup"], ["lookup", "readv"]]
+
+
+async def test_names_are_those_that_a_quorum_holds_for_certain() -> None:
+    async with clients(copies=3, strict_reads=True) as (writer, reader):
+        await writer.mkdir("d")
+        assert await reader.names("d") == []
+        for number in (1, 2):
+            writer.switches[number].refuse = lambda name, args: fail(errno.EIO) if name == "create" else None
+        with pytest.raises(OSError):
+            await writer.create("d/f")
+        reader.switches[0].turn(False)
+        with pytest.raises(FileNotFoundError):
+            await reader.find("d/f")  # the two that are here are a quorum, and settle it
+        reader.switches[0].turn(True)
+        names = await reader.names("d")
+
+        assert names == await writer.names("d")
+        assert ("f" in names) == (await reader.names() and await exists(reader, "d/f"))
+
+
+async def exists(bench: Bench, path: str) -> bool:
+    try:
+        await bench.find(path)
+    except FileNotFoundError:
+        return False
+    return True
+
+
+async def test_a_file_that_was_unlinked_while_open_is_read_on() -> None:
+    async with mirror(strict_reads=True) as bench:
+        await bench.write("f", b"bytes")
+        fd = await bench.open("f")
+        await bench.unlink("f")
+
+        assert (await bench.top.fstat(bench.call, fd)).iatt.size == 5
+        assert bytes((await bench.top.readv(bench.call, fd, 9, 0)).data) == b"bytes"
+
+
+async def test_a_copy_that_stays_behind_keeps_no_reader_off() -> None:
+    """A full disk of three, or one that refuses to be healed: what it missed is on record, and two good copies are
+    enough."""
+    async with mirror(3, strict_reads=True) as bench:
+        bench.switches[2].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
+        await bench.write("f", b"whole")
+
+        assert (await bench.find("f")).size == 5
+        assert await bench.read("f") == b"whole"
+        assert await listed(bench) != {}

@@ -1,0 +1,265 @@
+"""A child is away: its files are missed, never taken for removed. When it is back, it gets the directories it lacks."""
+
+import errno
+from argparse import Namespace
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing
+
+import pytest
+
+import volgraph
+from tests.support.cluster.distribute_bench import Bench, breaches, distributed
+from tests.support.cluster.unify_bench import Gate, error_of
+from volgraph.commands.arguments import VolumePath
+from volgraph.commands.files import ls
+from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, ChildUp, Fd, Loc, NewAttributes, State
+from volgraph.translators import Distribute, Memory
+from volgraph.translators.storage.memory import MemoryStore
+
+pytestmark = pytest.mark.anyio
+
+Names = dict[str, str]
+
+
+async def filled(bench: Bench) -> Names:
+    """By what is special of them: names of files and new names, each hashed to one child. Child 2 will be away."""
+    found: Names = {}
+    for child in range(3):
+        names = await bench.names_for(child)
+        found[f"on{child}"], found[f"new{child}"], found[f"moved{child}"] = (next(names) for _ in range(3))
+    for number in range(3):
+        await bench.write(found[f"on{number}"], b"text")
+    await bench.mkdir("d")
+    await bench.mkdir("empty")
+    await bench.write("d/f", b"text")
+    came = found["new0"]
+    await bench.write(came, b"text")
+    await bench.rename(came, found["moved2"])
+    return found
+
+
+FAILS: dict[str, Callable[[Bench, Names], Awaitable[object]]] = {
+    "lookup of its file": lambda bench, names: bench.find(names["on2"]),
+    "a free name that is its own": lambda bench, names: bench.find(names["new2"]),
+    "open": lambda bench, names: bench.open(names["on2"]),
+    "create": lambda bench, names: bench.write(names["new2"], b"x"),
+    "unlink": lambda bench, names: bench.unlink(names["on2"]),
+    "rename": lambda bench, names: bench.rename(names["on0"], names["new2"]),
+    "list": lambda bench, names: bench.entries(),
+    "rmdir": lambda bench, names: bench.rmdir("empty"),
+    "rename of a directory": lambda bench, names: bench.rename("d", "new"),
+}
+GOES_ON: dict[str, Callable[[Bench, Names], Awaitable[object]]] = {
+    "read": lambda bench, names: bench.read(names["on0"]),
+    "write": lambda bench, names: bench.write(names["on1"], b"x"),
+    "create": lambda bench, names: bench.write(names["new1"], b"x"),
+    "a file whose link file is away": lambda bench, names: bench.read(names["moved2"]),
+    "unlink": lambda bench, names: bench.unlink(names["on0"]),
+    "rename": lambda bench, names: bench.rename(names["on0"], names["new1"]),
+    "link": lambda bench, names: bench.link(names["on0"], names["new1"]),
+    "statfs": lambda bench, names: bench.top.statfs(bench.call, ROOT_LOC),
+}
+
+
+@pytest.mark.parametrize("what", FAILS)
+async def test_what_needs_the_child_is_enotconn_and_changes_nothing(what: str) -> None:
+    async with distributed() as bench:
+        names = await filled(bench)
+        tree = await bench.tree()
+        bench.gates[2].turn(False)
+        assert await error_of(FAILS[what](bench, names)) == errno.ENOTCONN
+        bench.gates[2].turn(True)
+        assert await bench.tree() == tree
+        assert not breaches(bench.disks)
+
+
+@pytest.mark.parametrize("what", GOES_ON)
+async def test_the_rest_goes_on_without_it(what: str) -> None:
+    async with distributed() as bench:
+        names = await filled(bench)
+        bench.gates[2].turn(False)
+        await GOES_ON[what](bench, names)
+        bench.gates[2].turn(True)
+        await bench.tree()
+        assert not breaches(bench.disks)
+
+
+async def test_a_listing_shows_what_is_there_before_it_fails() -> None:
+    async with distributed() as bench:
+        names = await filled(bench)
+        bench.gates[2].turn(False)
+        fd = await bench.opened_directory()
+        listed, offset = set(), 0
+        with pytest.raises(OSError, match="c2 cannot be reached, and may have more") as caught:
+            while page := (await bench.top.readdir(bench.call, fd, 1 << 16, offset)).entries:
+                listed |= {entry.name.decode() for entry in page}
+                offset = page[-1].offset
+        assert caught.value.errno == errno.ENOTCONN
+        assert {names["on0"], names["on1"], names["moved2"], "d"} <= listed
+
+
+async def test_directories_made_meanwhile_are_made_again_when_looked_up() -> None:
+    async with distributed() as bench:
+        names = await filled(bench)
+        bench.gates[2].turn(False)
+        made = names["new0"]
+        await bench.mkdir(made, 0o700)
+        await bench.mkdir(f"{made}/below")
+        await bench.write(f"{made}/f", b"text")
+        await bench.chmod(made, 0o711)
+        bench.gates[2].turn(True)
+
+        await bench.tree()
+        assert bench.on(f"{made}/below") == dict.fromkeys(range(3), "directory")
+        assert not breaches(bench.disks)
+        for number in range(20):
+            await bench.write(f"{made}/{number}", b"")
+        assert not breaches(bench.disks)
+
+
+async def test_attributes_that_a_child_has_missed_are_copied() -> None:
+    """As with GlusterFS the copy that counts has to take part, or two changes could come to contradict each other."""
+    async with distributed() as bench:
+        await bench.mkdir("d")
+        loc = Loc((await bench.find("d")).gfid)
+        counts = bench.top.dht.known[loc.gfid].counts
+        for gate in bench.gates:
+            gate.turn(False)
+            if gate is counts:
+                assert await error_of(bench.chmod("d", 0o700)) == errno.ENOTCONN
+            else:
+                await bench.top.setattr(bench.call, loc, NewAttributes(mode=0o711, mtime_ns=12345))
+            gate.turn(True)
+            await bench.find("d")
+            assert not breaches(bench.disks)
+        iatt = await bench.find("d")
+        assert (iatt.mode & 0o7777, iatt.mtime_ns) == (0o711, 12345)
+
+
+async def test_xattrs_that_a_child_has_missed_are_copied() -> None:
+    async with distributed() as bench:
+        await bench.mkdir("d")
+        loc = Loc((await bench.find("d")).gfid)
+        counts = bench.top.dht.known[loc.gfid].counts
+        other = next(gate for gate in bench.gates if gate is not counts)
+        await bench.top.setxattr(bench.call, loc, {"user.old": b"1", "user.stays": b"1"})
+        other.turn(False)
+        await bench.top.setxattr(bench.call, loc, {"user.new": b"2"})
+        await bench.top.removexattr(bench.call, loc, "user.old")
+        other.turn(True)
+
+        await bench.find("d")
+        kept = [store.image()["/d"].xattrs for store in bench.disks]
+        assert kept == [{"user.new": b"2", "user.stays": b"1"}] * 3
+        assert not breaches(bench.disks)
+
+
+async def test_a_distribute_is_up_while_one_child_is() -> None:
+    async with distributed() as bench:
+        told: list[str] = []
+        bench.top.rise = lambda event, rise=bench.top.rise: (told.append(type(event).__name__), rise(event))[0]  # type: ignore[method-assign]
+        for gate in bench.gates:
+            gate.turn(False)
+        assert (bench.top.state, bench.top.down_reason) == (State.DOWN, "c0 down, c1 down, c2 down")
+        bench.gates[1].turn(True)
+        assert bench.top.state is State.UP
+        assert told == ["ChildChanged", "ChildChanged", ChildDown.__name__, ChildUp.__name__]
+
+
+async def test_a_new_volume_waits_for_all_children_before_it_shares_the_names_out() -> None:
+    disks = [MemoryStore() for _ in range(3)]
+    async with distributed(disks=disks, off=[0]) as bench:
+        assert await error_of(bench.write("f", b"")) == errno.ENOTCONN
+        bench.gates[0].turn(True)
+        await bench.write("f", b"")
+        assert not breaches(disks)
+
+
+async def test_a_program_gets_the_known_names_and_then_the_error() -> None:
+    gates = [Gate(f"c{number}", (Memory(f"m{number}"),)) for number in range(3)]
+    async with volgraph.open(Distribute("dht", gates)) as vol:
+        names = {f"{number}" for number in range(12)}
+        for name in names:
+            await vol.write_bytes(f"/{name}", b"")
+        gates[1].turn(False)
+        seen = set()
+        with pytest.raises(OSError, match="c1 cannot be reached") as caught:
+            async for entry in vol.scandir("/"):
+                seen.add(entry.name)
+        assert (caught.value.errno, caught.value.filename) == (errno.ENOTCONN, "/")
+        assert seen < names
+        assert seen
+        with pytest.raises(OSError, match="c1 cannot be reached"):
+            await vol.listdir("/")
+
+
+async def test_of_two_files_of_one_name_none_is_taken_for_the_other() -> None:
+    """A rename that was broken off has left the replaced file on child 2. Child 0, which tells that, is away."""
+    async with distributed() as bench:
+        name, made = next(await bench.names_for(0)), next(await bench.names_for(1))
+        await bench.write(made, b"new")
+        await bench.rename(made, name)
+        await bench.gates[2].mknod(bench.requesting(), Loc(parent=ROOT_GFID, name=name.encode()), 0o100644, 0, 0)
+        bench.gates[0].turn(False)
+        for attempt in (bench.find(name), bench.unlink(name), bench.rename(name, made)):
+            assert await error_of(attempt) == errno.ENOTCONN
+        bench.gates[0].turn(True)
+        assert await bench.read(name) == b"new"
+
+
+async def test_no_attributes_are_made_up_for_a_file_whose_child_is_away(tmp_path, capsys) -> None:
+    async with distributed() as bench:
+        old, new = next(await bench.names_for(0)), next(await bench.names_for(1))
+        vol = volgraph.Volume(bench.graph)
+        await vol.write_bytes(f"/{old}", b"data")
+        await vol.rename(f"/{old}", f"/{new}")
+        st = await vol.stat(f"/{new}")
+        bench.gates[0].turn(False)
+        async with aclosing(vol.scandir("/")) as entries:
+            entry = await anext(entries)
+        assert (entry.name, entry.is_file(), entry.has_attributes) == (new, True, False)
+        with pytest.raises(OSError, match="Its disk is away"):
+            entry.stat()
+        with pytest.raises(OSError, match="may have more"):
+            await ls(Namespace(places=[], l=True, N=False), vol, VolumePath("v.vol", "/"))
+        assert capsys.readouterr().out.split() == ["-?????????", *"????", new]
+
+        await vol.copy_out("/", tmp_path / "out", on_error=lambda _: bench.gates[0].turn(True))
+        copied = (tmp_path / "out" / new).stat()
+        assert (copied.st_mode, copied.st_size, copied.st_mtime_ns) == (st.st_mode, 4, st.st_mtime_ns)
+
+
+ON_AN_OBJECT = [
+    *[("lookup",), ("stat",), ("statfs",), ("access", 4), ("readlink", 100), ("setattr", NewAttributes(mode=0o700))],
+    *[("getxattr", "user.a"), ("setxattr", {"user.a": b""}), ("removexattr", "user.a")],
+]
+ON_A_LISTING = [("fstat",), ("readdir", 4096, 0), ("readdirp", 4096, 0), ("fsyncdir",), ("fgetxattr", "user.a")]
+ON_AN_OPEN_FILE = [("fstat",), ("readv", 1, 0), ("writev", b"x", 0), ("fsync",), ("flush",), ("seek", 0, 0)]
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+async def test_with_all_children_away_each_fop_is_enotconn(is_known: bool) -> None:
+    async with distributed() as bench:
+        top, call = bench.top, bench.call
+        directory = await bench.mkdir("d")
+        file, listing = await bench.create("d/f"), await bench.opened_directory()
+        if not is_known:
+            for gfid in (ROOT_GFID, directory, file.gfid):
+                top.dht.known.forget(gfid)
+        for gate in bench.gates:
+            gate.turn(False)
+        old, new = Loc(parent=directory, name=b"f"), Loc(parent=directory, name=b"new")
+        fops = [
+            *[(fop, Loc(gfid), *more) for gfid in (directory, file.gfid) for fop, *more in ON_AN_OBJECT],
+            *[(fop, fd, *more) for fd in (listing, Fd(directory, is_dir=True)) for fop, *more in ON_A_LISTING],
+            *[(fop, file, *more) for fop, *more in ON_AN_OPEN_FILE],
+            ("opendir", Loc(directory), Fd(directory, is_dir=True)),
+            ("open", Loc(file.gfid), 0, Fd(file.gfid)),
+            ("create", new, 0, 0o644, 0, Fd()),
+            ("mkdir", new, 0o755, 0),
+            ("link", Loc(file.gfid), new),
+            ("rename", old, new),
+            *[(fop, old) for fop in ("lookup", "unlink", "rmdir")],
+        ]
+        for fop, *arguments in fops:
+            assert await error_of(getattr(top, fop)(call, *arguments)) == errno.ENOTCONN, fop

@@ -1,0 +1,377 @@
+"""GlusterFS moves a file to another child while clients use it. Each state that a client may meet is set up by hand."""
+
+import errno
+import os
+import stat
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from tests.support.cluster.distribute_bench import Bench, distributed
+from tests.support.cluster.unify_bench import error_of
+from volgraph.graph import ROOT_GFID, Call, Fd, Flock, Gfid, Loc, LockCommand, LockType, NewAttributes
+from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY
+
+pytestmark = pytest.mark.anyio
+
+TEXT = b"the whole text"
+OWN = Call(pid=-3)
+"""The one who moves the file."""
+
+STATES: dict[str, tuple[tuple[int, str, bytes], tuple[int, str, bytes]]] = {
+    "1 announced": ((0o644, "", TEXT), (0o1000, "c0", b"")),
+    "2 growing": ((0o644, "", TEXT), (0o1000, "c0", TEXT[:5])),
+    "3 about to be copied": ((0o644, "c1", TEXT), (0o1000, "c0", TEXT)),
+    "4 being copied": ((0o3644, "c1", TEXT), (0o1000, "c0", TEXT)),
+    "5 complete": ((0o3644, "c1", TEXT), (0o644, "c0", TEXT)),
+    "6 emptied": ((0o1000, "c1", b""), (0o644, "c0", TEXT)),
+    "7 gone": ((0, "", b""), (0o644, "", TEXT)),
+}
+"""Mode, linkto and contents at the old place (c0), and at the new one (c1), where the name is hashed to."""
+
+
+async def put(bench: Bench, child: int, name: str, gfid: Gfid, state: tuple[int, str, bytes]) -> None:
+    """Bring the file of one child into a state, as GlusterFS does it: an fd that is open there stays open."""
+    brick, loc = bench.gates[child].child, Loc(parent=ROOT_GFID, name=name.encode())
+    mode, linkto, text = state
+    if not mode:
+        await brick.truncate(OWN, Loc(gfid), 0)
+        await brick.setattr(OWN, Loc(gfid), NewAttributes(mode=0o1000))
+        await brick.unlink(OWN, loc)
+        return
+    with suppress(FileExistsError):
+        await brick.mknod(OWN.with_xdata({"gfid-req": gfid}), loc, stat.S_IFREG | 0o600, 0, 0)
+    await brick.truncate(OWN, Loc(gfid), 0)
+    await brick.writev(OWN, Fd(gfid, os.O_RDWR), text, 0)
+    if linkto:
+        await brick.setxattr(OWN, Loc(gfid), {LINKTO_KEY: f"{linkto}\0".encode()})
+    else:
+        with suppress(OSError):
+            await brick.removexattr(OWN, Loc(gfid), LINKTO_KEY)
+    await brick.setattr(OWN, Loc(gfid), NewAttributes(mode=mode))
+
+
+async def a_file(bench: Bench) -> tuple[str, Gfid]:
+    """A file on c0 whose name is hashed to c1."""
+    name, came = next(await bench.names_for(1)), next(await bench.names_for(0))
+    await bench.write(came, TEXT)
+    await bench.rename(came, name)
+    return name, (await bench.find(name)).gfid
+
+
+async def move(bench: Bench, name: str, gfid: Gfid, state: str) -> None:
+    old, new = STATES[state]
+    await put(bench, 1, name, gfid, new)
+    await put(bench, 0, name, gfid, old)
+
+
+def contents(bench: Bench, child: int, name: str) -> bytes | None:
+    item = bench.disks[child].image().get(f"/{name}")
+    return None if item is None else item.content
+
+
+@pytest.mark.parametrize("known", [True, False], ids=["known", "unknown"])
+@pytest.mark.parametrize("state", STATES)
+async def test_a_file_looks_the_same_in_each_state(state: str, known: bool) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await move(bench, name, gfid, state)
+        if not known:
+            bench.top.dht.known.clear()
+
+        for fd in (held, Fd(gfid)):
+            reply = await bench.top.readv(bench.call, fd, 99, 0)
+            assert (bytes(reply.data), reply.iatt and reply.iatt.mode & 0o7777) == (TEXT, 0o644)
+            assert (await bench.top.fstat(bench.call, fd)).iatt.mode & 0o7777 == 0o644
+        assert (await bench.top.stat(bench.call, Loc(gfid))).iatt.size == len(TEXT)
+        iatt = await bench.find(name)
+        assert (iatt.mode & 0o7777, iatt.size) == (0o644, len(TEXT))
+        entries = await bench.entries()
+        assert list(entries) == [name]
+        assert (entries[name] or iatt).mode & 0o7777 == 0o644
+
+
+@pytest.mark.parametrize("state", STATES)
+async def test_what_is_written_is_there_when_the_file_has_moved(state: str) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await move(bench, name, gfid, state)
+
+        await bench.top.writev(bench.call, held, b"THE", 0)
+        await bench.top.ftruncate(bench.call, held, 9)
+        await bench.top.setxattr(bench.call, Loc(gfid), {"user.colour": b"red"})
+        assert await bench.read(name) == b"THE whole"
+        copied = state[0] in "45"
+        assert (contents(bench, 1, name) == b"THE whole") == (copied or state[0] in "67")
+        if copied:
+            assert contents(bench, 0, name) == b"THE whole"
+            assert [store.image()[f"/{name}"].xattrs["user.colour"] for store in bench.disks[:2]] == [b"red"] * 2
+
+
+@pytest.mark.parametrize(("short", "wanted"), [(0, b"THe whole text"), (1, b"THE WHole text")])
+async def test_the_copy_gets_the_same_bytes_if_one_child_writes_only_a_part(short: int, wanted: bytes) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        await move(bench, name, gfid, "4 being copied")
+        gate = bench.gates[short]
+        gate.writev = lambda call, fd, data, *rest: gate.child.writev(call, fd, data[:2], *rest)
+
+        await bench.top.writev(bench.call, Fd(gfid), b"THE WH", 0)
+        assert [contents(bench, child, name) for child in (0, 1)] == [wanted, wanted]
+
+
+@pytest.mark.parametrize("told_by", ["open", "write"])
+async def test_appended_bytes_have_the_same_place_in_a_copy_that_is_not_complete(told_by: str) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name, os.O_RDWR | (os.O_APPEND if told_by == "open" else 0))
+        flags = os.O_APPEND if told_by == "write" else 0
+        await put(bench, 1, name, gfid, (0o1000, "c0", TEXT[:5]))
+        await put(bench, 0, name, gfid, (0o3644, "c1", TEXT))
+
+        await bench.top.writev(bench.call, held, b"!", 0, flags)
+        assert contents(bench, 0, name) == TEXT + b"!"
+        assert contents(bench, 1, name) == TEXT[:5].ljust(len(TEXT), b"\0") + b"!"
+        await move(bench, name, gfid, "7 gone")
+        await bench.top.writev(bench.call, held, b"?", 0, flags)
+        assert await bench.read(name) == TEXT + b"?"
+
+
+async def test_a_new_mode_does_not_end_the_copying() -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        await move(bench, name, gfid, "4 being copied")
+
+        await bench.chmod(name, 0o600)
+        assert (await bench.find(name)).mode & 0o7777 == 0o600
+        assert [store.image()[f"/{name}"].mode & 0o7777 for store in bench.disks[:2]] == [0o3600, 0o1000]
+
+
+@pytest.mark.parametrize("state", STATES)
+async def test_a_name_is_removed_everywhere(state: str) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        await move(bench, name, gfid, state)
+        await bench.unlink(name)
+        assert bench.on(name) == {}
+        assert await error_of(bench.find(name)) == errno.ENOENT
+
+
+async def test_a_file_that_has_the_mode_of_a_link_file_is_none() -> None:
+    async with distributed() as bench:
+        for mode in (0o1000, 0o3644, 0o7777):
+            name = f"{mode:o}"
+            await bench.write(name, TEXT)
+            fd = await bench.open(name)
+            await bench.chmod(name, mode)
+            assert (await bench.find(name)).mode & 0o7777 == mode
+            assert bytes((await bench.top.readv(bench.call, fd, 99, 0)).data) == TEXT
+            assert (await bench.top.fstat(bench.call, fd)).iatt.mode & 0o7777 == mode
+        assert len(await bench.entries()) == 3
+
+
+# --- the place that a client remembers is outdated -------------------------------------------------------------------
+
+LEFT = ["6 emptied", "7 gone"]
+WHOLE = Flock(LockType.WRITE, 0, 0, owner=b"ours")
+OTHER = Call(pid=7, lk_owner=b"theirs")
+THEIRS = Flock(LockType.WRITE, 0, 0, owner=b"theirs")
+
+
+async def opened_by_gfid(bench: Bench, gfid: Gfid, flags: int = os.O_RDWR, call: Call | None = None) -> Fd:
+    """As a mount opens a file whose name the kernel knows."""
+    fd = Fd(gfid, flags)
+    await bench.top.open(call or bench.call, Loc(gfid), flags, fd)
+    return fd
+
+
+async def text_of(bench: Bench, fd: Fd) -> bytes:
+    return bytes((await bench.top.readv(bench.call, fd, 99, 0)).data)
+
+
+async def move_back(bench: Bench, name: str, gfid: Gfid, text: bytes) -> None:
+    await put(bench, 0, name, gfid, (0o644, "", text))
+    await put(bench, 1, name, gfid, (0o1000, "c0", b""))
+
+
+async def move_away(bench: Bench, name: str, gfid: Gfid) -> None:
+    for state in LEFT:
+        await move(bench, name, gfid, state)
+
+
+@pytest.mark.parametrize("uid", [0, 1000])
+@pytest.mark.parametrize("state", STATES)
+async def test_a_file_is_opened_where_it_is_now(state: str, uid: int) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        await move(bench, name, gfid, state)
+        assert await text_of(bench, await opened_by_gfid(bench, gfid, os.O_RDONLY, Call(uid=uid, gid=uid))) == TEXT
+
+
+@pytest.mark.parametrize("fop", ["open", "create"])
+@pytest.mark.parametrize("state", list(STATES)[3:])
+async def test_an_open_empties_the_file_where_it_will_be(state: str, fop: str) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        await move(bench, name, gfid, state)
+        flags = os.O_RDWR | os.O_TRUNC
+        if fop == "open":
+            await opened_by_gfid(bench, gfid, flags)
+        else:
+            loc = Loc(parent=ROOT_GFID, name=name.encode())
+            await bench.top.create(bench.call, loc, flags | os.O_CREAT, 0o644, 0, Fd(gfid, flags))
+        assert contents(bench, 1, name) == b""
+
+
+async def test_a_write_reaches_a_file_whose_move_ends_just_then() -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await move(bench, name, gfid, "5 complete")
+        gate = bench.gates[0]
+
+        async def writev(*args: Any) -> Any:
+            reply = await gate.child.writev(*args)
+            await move(bench, name, gfid, "6 emptied")
+            return reply
+
+        gate.writev = writev
+        await bench.top.writev(bench.call, held, b"THE", 0)
+        assert await bench.read(name) == b"THE whole text"
+
+
+async def test_a_write_reaches_a_complete_copy_that_was_looked_up() -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await move(bench, name, gfid, "5 complete")
+        await bench.find(name)
+        await bench.top.writev(bench.call, held, b"THE", 0)
+        assert [contents(bench, child, name) for child in (0, 1)] == [b"THE whole text"] * 2
+
+
+async def test_a_read_of_the_old_link_file_counts_for_nothing_when_another_call_has_found_the_file() -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await move_away(bench, name, gfid)
+        await move_back(bench, name, gfid, b"newer")
+        gate = bench.gates[0]
+
+        async def readv(*args: Any) -> Any:
+            reply = await gate.child.readv(*args)
+            await bench.top.fstat(bench.call, held)
+            return reply
+
+        gate.readv = readv
+        assert await text_of(bench, held) == b"newer"
+
+
+async def test_an_open_file_that_has_moved_and_was_removed_is_not_taken_for_empty() -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await move_away(bench, name, gfid)
+        await bench.unlink(name)
+        assert await error_of(text_of(bench, held)) == errno.ESTALE
+        assert await error_of(bench.top.writev(bench.call, held, b"lost", 0)) == errno.ESTALE
+
+
+@pytest.mark.parametrize("followed", [True, False])
+async def test_an_open_file_is_found_when_it_has_come_back(followed: bool) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await move_away(bench, name, gfid)
+        if followed:
+            assert await text_of(bench, held) == TEXT
+        await move_back(bench, name, gfid, b"newer")
+        assert await text_of(bench, held) == b"newer"
+        await bench.top.writev(bench.call, held, b"N", 0)
+        assert await bench.read(name) == b"Newer"
+
+
+async def test_attributes_reach_an_open_file_that_has_come_back_unseen() -> None:
+    """On the old link file a new mode would be lost, and the fd would take that file for the right one from then on."""
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        for_mode, for_xattr = await bench.open(name), await bench.open(name)
+        await move_away(bench, name, gfid)
+        await move_back(bench, name, gfid, b"newer")
+        await bench.top.fsetxattr(bench.call, for_xattr, {"user.x": b"1"})
+        await bench.top.fsetattr(bench.call, for_mode, NewAttributes(mode=0o600))
+        assert await text_of(bench, for_mode) == b"newer"
+        assert (await bench.find(name)).mode & 0o7777 == 0o600
+        assert (await bench.top.getxattr(bench.call, Loc(gfid), "user.x")).values == {"user.x": b"1"}
+
+
+async def test_a_new_mode_does_not_make_a_file_of_the_link_file_that_a_removed_one_has_left() -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await move_away(bench, name, gfid)
+        await bench.unlink(name)
+        assert await error_of(bench.top.fsetattr(bench.call, held, NewAttributes(mode=0o600))) == errno.ESTALE
+        assert await error_of(text_of(bench, held)) == errno.ESTALE
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+@pytest.mark.parametrize("state", LEFT)
+async def test_a_lock_is_taken_where_the_file_is_now(state: str, is_open: bool) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await move(bench, name, gfid, state)
+        await bench.top.lk(bench.call, held if is_open else Fd(gfid, os.O_RDWR), LockCommand.SET, WHOLE)
+        theirs = await bench.open(name)
+        assert await error_of(bench.top.lk(OTHER, theirs, LockCommand.SET, THEIRS)) == errno.EAGAIN
+
+
+async def test_a_lock_is_given_back_where_it_was_taken() -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await bench.top.lk(bench.call, held, LockCommand.SET, WHOLE)
+        await move(bench, name, gfid, "6 emptied")
+        assert await text_of(bench, held) == TEXT
+        await bench.top.lk(bench.call, held, LockCommand.SET, Flock(LockType.UNLOCK, 0, 0, owner=b"ours"))
+        await bench.gates[0].lk(OTHER, Fd(gfid, os.O_RDWR), LockCommand.SET, THEIRS)
+
+
+@pytest.mark.parametrize("state", LEFT)
+async def test_an_inner_lock_is_given_back_where_it_was_taken(state: str) -> None:
+    """GlusterFS would wait for ever to remove the file from its old place."""
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        held = await bench.open(name)
+        await bench.top.inodelk(bench.call, "a", Loc(gfid), LockCommand.SET, WHOLE)
+        await move(bench, name, gfid, state)
+        assert await text_of(bench, held) == TEXT
+        await bench.top.inodelk(bench.call, "a", Loc(gfid), LockCommand.SET, Flock(LockType.UNLOCK))
+
+        assert not bench.top._inner_locks._taken
+        if state != "7 gone":
+            await bench.gates[0].inodelk(OTHER, "a", Loc(gfid), LockCommand.SET, THEIRS)
+
+
+async def test_an_inner_lock_follows_a_file_that_has_left() -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        await move_away(bench, name, gfid)
+        await bench.top.inodelk(bench.call, "a", Loc(gfid), LockCommand.SET, WHOLE)
+        with pytest.raises(BlockingIOError):
+            await bench.gates[1].inodelk(OTHER, "a", Loc(gfid), LockCommand.SET, THEIRS)
+
+
+@pytest.mark.parametrize("state", LEFT)
+async def test_a_file_that_has_left_is_renamed(state: str) -> None:
+    async with distributed() as bench:
+        name, gfid = await a_file(bench)
+        await move(bench, name, gfid, state)
+        new = Loc(parent=ROOT_GFID, name=b"rotated")
+        assert await error_of(bench.top.lookup(bench.call, new)) == errno.ENOENT
+        await bench.top.rename(bench.call, Loc(gfid, ROOT_GFID, name.encode()), new)
+        assert await bench.read("rotated") == TEXT

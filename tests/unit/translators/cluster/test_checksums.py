@@ -1,0 +1,27 @@
+"""Volumes of GlusterFS 10 compare by SHA-256, all other bricks by MD5: equal bytes are equal all the same."""
+
+from __future__ import annotations
+
+import pytest
+
+import volgraph
+from tests.support.cluster.fips import Fips
+from volgraph.graph import ROOT_GFID, Call, Fd, Loc
+from volgraph.translators import Afr, Memory
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.mark.parametrize("fips", [[], ["b"], ["a", "b"]], ids=["no copy", "one copy", "both"])
+async def test_only_copies_that_differ_are_in_conflict(fips: list[str]) -> None:
+    disks = [Memory(name) for name in "ab"]
+    copies = [Fips(f"fips-{disk.name}", [disk]) if disk.name in fips else disk for disk in disks]
+    async with volgraph.open(Afr("mirror", copies)) as vol:
+        for name in ("same", "edited"):
+            await vol.write_bytes(f"/{name}", b"the same bytes" * 20_000)
+        there = (await disks[0].lookup(Call(), Loc(parent=ROOT_GFID, name=b"edited"))).iatt.gfid
+        await disks[0].writev(Call(), Fd(there), b"THE", 140_000)
+        report = await vol.heal(verify=True)
+
+        assert [item.path for item in report.split_brain] == [b"/edited"]
+        assert await vol.read_bytes("/same") == b"the same bytes" * 20_000

@@ -1,0 +1,304 @@
+"""A child is away, and everything works but the reading and writing of its own files. What it missed is done when it is
+back. The files `on0` are on the first child, those with `on1` on the second."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Awaitable, Callable
+from random import Random
+
+import pytest
+
+import volgraph
+from tests.support.cluster.unify_bench import ALL, Bench, Disks, breaches, but, error_of, filled, names_of, unified
+from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc, NewAttributes
+from volgraph.translators import Memory, Unify
+from volgraph.translators.cluster.unify.debts import Debt
+from volgraph.translators.cluster.unify.labels import Label
+
+pytestmark = pytest.mark.anyio
+
+
+async def move_twice(bench: Bench) -> None:
+    await bench.rename("on1", "g")
+    await bench.rename("g", "empty/h")
+
+
+async def remove_and_make_anew(bench: Bench) -> None:
+    await bench.unlink("on1")
+    await bench.write("on1", b"new")
+
+
+async def move_away_and_make_anew(bench: Bench) -> None:
+    await bench.rename("on1", "old")
+    await bench.write("on1", b"new")
+
+
+async def move_directory_and_make_it_anew(bench: Bench) -> None:
+    await bench.rename("d", "e")
+    await bench.mkdir("d")
+    await bench.write("d/on1", b"new")
+
+
+async def move_into_a_new_directory(bench: Bench) -> None:
+    await bench.mkdir("new")
+    await bench.rename("on1", "new/on1")
+
+
+async def swap(bench: Bench) -> None:
+    await bench.rename("on1", "aside")
+    await bench.rename("d/on1", "on1")
+    await bench.rename("aside", "d/on1")
+
+
+async def remove_all(bench: Bench) -> None:
+    for path in ("d/on0", "d/on1"):
+        await bench.unlink(path)
+    await bench.rmdir("d")
+
+
+async def move_then_remove(bench: Bench) -> None:
+    await bench.rename("on1", "g")
+    await bench.unlink("g")
+
+
+Step = Callable[[Bench], Awaitable[object]]
+CHANGES: dict[str, tuple[Step, dict[str, object]]] = {
+    "nothing": (names_of, ALL),
+    "rm": (lambda bench: bench.unlink("on1"), but("on1")),
+    "rm, and make anew": (remove_and_make_anew, but(on1=b"new")),
+    "mv twice": (move_twice, but("on1") | {"empty/h": b"on1"}),
+    "mv, then rm": (move_then_remove, but("on1")),
+    "mv, and make anew": (move_away_and_make_anew, but(on1=b"new", old=b"on1")),
+    "mv over it": (lambda bench: bench.rename("on0", "on1"), but("on0", on1=b"on0")),
+    "mv it over another": (lambda bench: bench.rename("on1", "on0"), but("on1", on0=b"on1")),
+    "mv it over another of its disk": (lambda bench: bench.rename("on1", "d/on1"), but("on1") | {"d/on1": b"on1"}),
+    "swap two of its disk": (swap, but(on1=b"d/on1") | {"d/on1": b"on1"}),
+    "mv into a new directory": (move_into_a_new_directory, but("on1") | {"new": None, "new/on1": b"on1"}),
+    "mv a directory, and make it anew": (
+        move_directory_and_make_it_anew,
+        but("d/on0") | {"d/on1": b"new", "e": None, "e/on0": b"d/on0", "e/on1": b"d/on1"},
+    ),
+    "mkdir": (lambda bench: bench.mkdir("new"), but(new=None)),
+    "rmdir": (lambda bench: bench.rmdir("empty"), but("empty")),
+    "rm -r": (remove_all, but("d", "d/on0", "d/on1")),
+}
+
+
+@pytest.mark.parametrize("comes", ["back", "back for the next client"])
+@pytest.mark.parametrize("what", CHANGES)
+async def test_names_change_while_a_child_is_away_and_it_follows_when_it_is_back(what: str, comes: str) -> None:
+    change, wanted = CHANGES[what]
+    disks = Disks.blank(2)
+    await filled(disks)
+    async with unified(disks=disks, off=[1]) as bench:
+        await change(bench)
+        assert await names_of(bench) == sorted(wanted)
+        if comes == "back":
+            bench.gates[1].turn(True)
+            await bench.settled()
+            assert await bench.tree() == wanted
+    async with unified(disks=disks) as bench:
+        await bench.settled()
+        assert await bench.tree() == wanted
+        await bench.settled()  # a file can follow into a directory after a lookup has made that
+        assert breaches(disks) == []
+
+
+async def test_a_file_that_is_away_has_its_last_size_and_time() -> None:
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        for name in ("on0", "on1"):
+            await bench.write(name, b"12345")
+        before = await bench.find("on1")
+    async with unified(disks=disks, off=[1]) as bench:
+        found = await bench.find("on1")
+        assert (found.size, found.mtime_ns, found.mode) == (5, before.mtime_ns, before.mode)
+        assert (await bench.top.stat(bench.call, Loc(found.gfid))).iatt.size == 5
+        with pytest.raises(OSError, match="c1 down") as caught:
+            await bench.read("on1")
+        assert caught.value.errno == errno.ENOTCONN
+        mirror_above = bench.call.with_xdata({"trusted.afr.dirty": 12})
+        assert await error_of(bench.top.lookup(mirror_above, Loc(found.gfid))) == errno.ENOTCONN
+
+
+async def test_a_file_that_was_synced_and_never_closed_is_not_taken_for_an_empty_one() -> None:
+    """sqlite would not roll back by such a journal, and would show half of a transaction."""
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        await bench.write("on0", b"")
+        await bench.write("on1", b"")
+        fd = Fd((await bench.find("on1")).gfid, os.O_RDWR)
+        await bench.top.open(bench.call, Loc(fd.gfid), os.O_RDWR, fd)
+        await bench.top.writev(bench.call, fd, b"12345", 0)
+        await bench.top.fsync(bench.call, fd)
+        bench.gates[1].turn(False)
+        assert (await bench.find("on1")).size == 5
+        bench.top.release(fd)
+
+
+@pytest.mark.parametrize("name", [".volgraph-debts", ".volgraph-journal", ".volgraph-moving"])
+async def test_the_names_of_the_unify_itself_are_refused_in_the_root(name: str) -> None:
+    async with volgraph.open(Unify("pool", [Memory("a")], namespace=Memory("names"))) as vol:
+        await vol.mkdir("d")
+        await vol.write_bytes(f"d/{name}", b"elsewhere it is a name like any other")
+        attempts = (vol.mkdir(name), vol.write_bytes(name, b""), vol.symlink("d", name), vol.mknod(name))
+        for attempt in (*attempts, vol.link(f"d/{name}", name), vol.rename("d", name)):
+            assert await error_of(attempt) == errno.EPERM
+        assert await vol.listdir("/") == ["d"]
+
+
+async def test_a_file_without_a_label_that_is_away_is_listed_and_is_not_taken_for_an_empty_one() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    for inode in disks.namespace.inodes.values():
+        inode.xattrs.pop("trusted.volgraph.one.label", None)
+    async with unified(disks=disks, off=[1]) as bench:
+        assert await names_of(bench) == sorted(ALL)
+        assert await error_of(bench.find("on1")) == errno.ENOTCONN
+        await bench.unlink("on1")
+        assert await names_of(bench) == sorted(but("on1"))
+    async with unified(disks=disks) as bench:
+        await bench.settled()
+        assert await bench.tree() == but("on1")
+        assert breaches(disks) == []
+
+
+async def test_one_of_two_names_is_removed_while_the_child_is_away() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    async with unified(disks=disks) as bench:
+        await bench.link("on1", "second")
+    async with unified(disks=disks, off=[1]) as bench:
+        await bench.unlink("on1")
+    async with unified(disks=disks) as bench:
+        await bench.settled()
+        assert await bench.tree() == but("on1", second=b"on1")
+        assert breaches(disks) == []
+
+
+async def test_mode_and_owner_follow() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    async with unified(disks=disks, off=[1]) as bench:
+        await bench.chmod("on1", 0o600)
+        assert (await bench.find("on1")).mode & 0o777 == 0o600
+    async with unified(disks=disks) as bench:
+        await bench.settled()
+        assert disks.children[1].image()["/on1"].mode == 0o600
+        assert breaches(disks) == []
+
+
+async def test_a_stray_in_a_directory_that_was_removed_meanwhile_is_kept() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    async with unified(disks=disks) as bench:
+        empty = (await bench.find("empty")).gfid
+        await bench.gates[1].mknod(bench.requesting(), Loc(parent=empty, name=b"stray"), 0o100644, 0, 0)
+    async with unified(disks=disks, off=[1]) as bench:
+        await bench.rmdir("empty")
+    async with unified(disks=disks) as bench:
+        await bench.settled()
+        assert await bench.tree() == but("empty")
+        assert "/empty/stray" in disks.children[1].image()
+        assert [text for text in breaches(disks) if "/empty" not in text] == []
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_names_are_always_those_of_a_dictionary_while_children_come_and_go(seed: int) -> None:
+    chance, disks = Random(seed), Disks.blank(3)
+    wanted: dict[str, object] = {"d": None, "e": None}
+    async with unified(disks=disks, scheduler="random") as bench:
+        for path in wanted:
+            await bench.mkdir(path)
+        for number in range(60):
+            if chance.random() < 0.2:
+                gate = chance.choice(bench.gates)
+                gate.turn(not gate.on)
+                if not any(each.on for each in bench.gates):
+                    gate.turn(True)
+                await bench.settled()
+            await change_both(bench, wanted, chance, number)
+            assert await names_of(bench) == sorted(wanted)
+        for gate in bench.gates:
+            if not gate.on:
+                gate.turn(True)
+        await bench.settled()
+        assert await bench.tree() == wanted
+        await bench.settled()
+        assert breaches(disks) == []
+
+
+async def change_both(bench: Bench, wanted: dict[str, object], chance: Random, number: int) -> None:
+    """Make, move or remove a file, in the volume and in the dictionary."""
+    files = sorted(path for path, what in wanted.items() if what is not None)
+    new = chance.choice(["", "d/", "e/"]) + f"f{chance.randrange(8)}"
+    kind = chance.randrange(3) if files else 0
+    if kind == 0 and new not in wanted:
+        wanted[new] = str(number).encode()
+        await bench.write(new, str(number).encode())
+    elif kind == 1:
+        old = chance.choice(files)
+        wanted[new] = wanted.pop(old)
+        await bench.rename(old, new)
+    elif kind == 2:
+        old = chance.choice(files)
+        del wanted[old]
+        await bench.unlink(old)
+
+
+def test_debts_and_labels_read_back() -> None:
+    gfid, disk = Gfid(b"g" * 16), "0f" * 16
+    at, to = Loc(parent=ROOT_GFID, name=b"a"), Loc(parent=gfid, name=b"b" * 255)
+    for debt in (Debt(gfid, disk, at, to), Debt(gfid, "", at), Debt(gfid, disk)):
+        assert Debt.decode(debt.encode()) == debt
+    assert Debt.decode(b"") is None
+    assert Label(disk, 5, -1).encode()[1:17] == bytes.fromhex(disk)
+
+
+async def test_chmod_and_mv_of_a_file_that_is_away_answer_with_its_size() -> None:
+    """A mount shows what they answer: with a size of 0, a backup would take the file for empty."""
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        for name in ("on0", "on1"):
+            await bench.write(name, b"12345")
+    async with unified(disks=disks, off=[1]) as bench:
+        loc = await bench.loc("on1")
+        changed = await bench.top.setattr(bench.call, loc, NewAttributes(mode=0o600))
+        assert changed.post is not None
+        assert (changed.post.size, changed.post.mode & 0o777) == (5, 0o600)
+        assert (await bench.top.rename(bench.call, loc, Loc(parent=ROOT_GFID, name=b"new"))).iatt.size == 5
+
+
+async def test_a_file_is_saved_at_the_moment_when_its_disk_is_back() -> None:
+    """It was renamed meanwhile, and the disk still has it under the old name."""
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        await bench.write("old", b"old text")
+        (holder,) = bench.holders("old")
+        bench.gates[holder].turn(False)
+        await bench.rename("old", "new")
+        bench.gates[holder].turn(True)
+        await bench.write("new", b"new")
+        assert await bench.read("new") == b"new"
+        await bench.settled()
+        assert await bench.tree() == {"new": b"new"}
+    assert breaches(disks) == []
+
+
+async def test_a_write_after_a_flush_is_labelled_by_the_next_flush_of_any_fd() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    async with unified(disks=disks) as bench:
+        gfid = (await bench.find("on1")).gfid
+        writer, other = Fd(gfid, os.O_RDWR), Fd(gfid, os.O_RDWR)
+        for fd in (writer, other):
+            await bench.top.open(bench.call, Loc(gfid), os.O_RDWR, fd)
+        for offset in (10, 20):
+            await bench.top.writev(bench.call, writer, b"x", offset)
+            await bench.top.flush(bench.call, other)
+        bench.gates[1].turn(False)
+        assert (await bench.find("on1")).size == 21
+        for fd in (writer, other):
+            bench.top.release(fd)

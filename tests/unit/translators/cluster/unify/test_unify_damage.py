@@ -1,0 +1,272 @@
+"""Disks that do not fit each other: one was replaced, one was written to directly, or the namespace was lost."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from tests.support.cluster.unify_bench import Bench, Disks, breaches, error_of, replace, unified
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Loc, Translator
+from volgraph.translators.storage.memory import MemoryStore
+
+pytestmark = pytest.mark.anyio
+
+
+async def filled(bench: Bench) -> None:
+    await bench.mkdir("d", 0o750)
+    await bench.mkdir("d/in")
+    for path in ("a", "b", "d/c", "d/in/e"):
+        await bench.write(path, path.encode())
+
+
+async def put(bench: Bench, node: Translator, name: str, gfid: Gfid | None = None, fifo: bool = False) -> None:
+    """Make a file in the root of a brick directly: the unify does not hear of it."""
+    call = bench.call.with_xdata({"gfid-req": gfid or bench.graph.seams.new_gfid()})
+    await node.mknod(call, Loc(parent=ROOT_GFID, name=name.encode()), 0o010644 if fifo else 0o100644, 0, 0)
+
+
+# --- a disk was replaced by an empty one ---------------------------------------------------------------------------
+
+
+async def test_a_replaced_disk_gets_its_directories_back_as_they_are_met() -> None:
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        await filled(bench)
+    await replace(disks, 1)
+    async with unified(disks=disks) as bench:
+        await bench.find("d/in")
+        assert sorted(disks.children[1].image()) == ["/", "/d", "/d/in"]
+        assert disks.children[1].image()["/d"] == disks.children[0].image()["/d"]
+        assert disks.children[1].image()["/d"].mode == 0o750
+
+
+async def test_no_directory_is_made_where_healing_is_off_or_on_a_child_that_is_down() -> None:
+    disks = Disks.blank(3)
+    async with unified(3, disks=disks) as bench:
+        await filled(bench)
+    await replace(disks, 1)
+    async with unified(3, disks=disks, self_heal="off") as bench:
+        await bench.find("d")
+    async with unified(3, disks=disks, off=[0]) as bench:
+        assert sorted(disks.children[1].image()) == ["/"]
+        bench.gates[1].turn(False)
+        await bench.find("d")
+        assert sorted(disks.children[1].image()) == ["/"]
+        bench.gates[1].turn(True)
+        await bench.find("d")
+        assert sorted(disks.children[1].image()) == ["/", "/d"]
+
+
+async def test_files_of_a_replaced_disk_are_errors_and_never_empty_or_missing() -> None:
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        await filled(bench)
+        gfids = {path: (await bench.find(path)).gfid for path in ("a", "b", "d/c", "d/in/e")}
+    await replace(disks, 1)
+    async with unified(disks=disks) as bench:
+        gone = [path for path in gfids if not bench.holders(path)]
+        assert len(gone) == 2
+        for path in gone:
+            assert (await bench.find(path)).gfid == gfids[path]
+            assert (await bench.top.stat(bench.call, Loc(gfids[path]))).iatt.is_file
+            assert await error_of(bench.read(path)) == errno.EIO
+            assert await error_of(bench.create(path, 2)) == errno.EIO
+            above, _, name = path.rpartition("/")
+            assert (await bench.entries(above))[name] is None
+            mirror_above = bench.call.with_xdata({"trusted.afr.dirty": 12})
+            assert await error_of(bench.top.lookup(mirror_above, Loc(gfids[path]))) == errno.EIO
+
+
+async def test_the_name_of_a_lost_file_can_be_removed_moved_or_replaced() -> None:
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        for name in ("keep", "lost", "other", "lost too", "skip", "lost and moved"):
+            await bench.write(name, name.encode())
+    await replace(disks, 1)
+    async with unified(disks=disks) as bench:
+        assert bench.holders("lost") == []
+        await bench.unlink("lost")
+        await bench.rename("other", "lost too")
+        await bench.rename("lost and moved", "skip")
+        assert await error_of(bench.read("skip")) == errno.EIO
+        await bench.unlink("skip")
+        assert await bench.tree() == {"keep": b"keep", "lost too": b"other"}
+        assert breaches(disks) == []
+
+
+async def test_a_file_is_not_taken_for_lost_while_a_child_is_down() -> None:
+    async with unified() as bench:
+        await bench.write("a", b"x")
+        bench.gates[0].turn(False)
+        assert await error_of(bench.read("a")) == errno.ENOTCONN
+        bench.gates[0].turn(True)
+        assert await bench.read("a") == b"x"
+
+
+# --- a brick was written to directly -------------------------------------------------------------------------------
+
+
+async def test_of_a_file_that_two_children_have_the_one_in_the_label_is_read() -> None:
+    async with unified() as bench:
+        await bench.write("a", b"x")
+        await put(bench, bench.gates[1], "a", (await bench.find("a")).gfid)
+        bench.top.members.inodes.clear()
+        assert await bench.read("a") == b"x"
+
+
+async def test_a_file_without_a_label_that_two_children_have_is_not_read_and_is_removed_from_both() -> None:
+    async with unified() as bench:
+        await bench.write("a", b"x")
+        await put(bench, bench.gates[1], "a", (await bench.find("a")).gfid)
+        await bench.namespace.removexattr(bench.call, Loc((await bench.find("a")).gfid), bench.top.members.keys.label)
+        bench.top.members.inodes.clear()
+        assert (await bench.find("a")).is_file
+        with pytest.raises(OSError, match="c0 and c1") as caught:
+            await bench.read("a")
+        assert caught.value.errno == errno.EIO
+        assert (await bench.entries())["a"] is None
+        await bench.unlink("a")
+        assert bench.holders("a") == []
+
+
+async def test_a_file_of_another_kind_than_the_namespace_says_is_not_read() -> None:
+    async with unified() as bench:
+        gfid = bench.graph.seams.new_gfid()
+        await put(bench, bench.namespace, "a", gfid)
+        await put(bench, bench.gates[0], "a", gfid, fifo=True)
+        assert (await bench.find("a")).is_file
+        assert await error_of(bench.read("a")) == errno.EIO
+        assert (await bench.entries())["a"] is None
+
+
+async def test_a_file_in_place_of_a_directory_of_a_child_does_not_hide_the_directory() -> None:
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        gfid = await bench.mkdir("d")
+    await replace(disks, 1)
+    async with unified(disks=disks) as bench:
+        await put(bench, bench.gates[1], "d", gfid)
+        assert (await bench.find("d")).is_dir
+    await replace(disks, 1)
+    async with unified(disks=disks) as bench:
+        await put(bench, bench.gates[1], "d")
+        assert (await bench.find("d")).is_dir
+        assert {path: item.kind for path, item in disks.children[1].image().items()} == {
+            "/": "directory",
+            "/d": "directory",
+            "/d.from-c1": "file",
+        }
+
+
+async def test_a_stray_is_no_part_of_the_volume_and_a_new_file_of_its_name_goes_to_another_child() -> None:
+    async with unified() as bench:
+        await bench.mkdir("d")
+        await put(bench, bench.gates[0], "stray")
+        assert await error_of(bench.find("stray")) == errno.ENOENT
+        assert list(await bench.entries()) == ["d"]
+        await bench.write("stray", b"new")
+        assert await bench.tree() == {"d": None, "stray": b"new"}
+        assert bench.disks.children[0].image()["/stray"].content == b""
+        assert bench.disks.children[1].image()["/stray"].content == b"new"
+
+
+BLOCKED: dict[str, Callable[[Bench], Awaitable[object]]] = {
+    "create": lambda bench: bench.create("stray"),
+    "mkdir": lambda bench: bench.mkdir("stray"),
+    "symlink": lambda bench: bench.symlink("t", "stray"),
+    "link": lambda bench: bench.link("f", "stray"),
+    "rename": lambda bench: bench.rename("f", "stray"),
+    "rename of a directory": lambda bench: bench.rename("d", "stray"),
+}
+
+
+@pytest.mark.parametrize("what", BLOCKED)
+async def test_where_a_stray_is_in_the_way_it_is_renamed_and_never_overwritten(what: str) -> None:
+    async with unified() as bench:
+        await bench.mkdir("d")
+        await bench.write("f", b"F")
+        strays = []
+        for gate in bench.gates:
+            await put(bench, gate, "stray")
+            strays.append(await gate.lookup(bench.call, Loc(parent=ROOT_GFID, name=b"stray")))
+        await BLOCKED[what](bench)
+        assert "stray" in await bench.tree()
+        for number, (stray, store) in enumerate(zip(strays, bench.disks.children, strict=True)):
+            paths = [path for path, item in store.image().items() if item.gfid == stray.iatt.gfid]
+            assert paths in (["/stray"], [f"/stray.from-c{number}"])
+        assert [text for text in breaches(bench.disks) if "stray.from" not in text and "/stray:" not in text] == []
+
+
+async def test_a_directory_with_a_stray_file_in_it_is_not_removed_anywhere() -> None:
+    async with unified() as bench:
+        gfid = await bench.mkdir("d")
+        call = bench.requesting()
+        await bench.gates[1].mknod(call, Loc(parent=gfid, name=b"stray"), 0o100644, 0, 0)
+        assert await error_of(bench.rmdir("d")) == errno.ENOTEMPTY
+        assert bench.holders("d") == [0, 1]
+        assert await bench.tree() == {"d": None}
+
+
+async def test_a_stray_file_of_the_same_name_on_another_child_does_not_hide_the_file() -> None:
+    async with unified() as bench:
+        await bench.write("a", b"real")
+        await put(bench, bench.gates[1], "a")
+        bench.top.members.inodes.clear()
+        assert await bench.read("a") == b"real"
+        await bench.unlink("a")
+        assert await error_of(bench.find("a")) == errno.ENOENT
+        assert bench.holders("a") == [1]
+
+
+# --- the namespace is lost -----------------------------------------------------------------------------------------
+
+
+async def test_an_empty_namespace_over_children_that_hold_something_is_refused_and_nothing_is_lost() -> None:
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        await filled(bench)
+    disks.namespace = MemoryStore()
+    before = [store.image() for store in disks.children]
+    steps: tuple[Callable[[Bench], Awaitable[object]], ...] = (
+        lambda bench: bench.top.lookup(bench.call, ROOT_LOC),
+        lambda bench: bench.find("a"),
+        lambda bench: bench.entries(),
+        lambda bench: bench.create("new"),
+        lambda bench: bench.mkdir("new"),
+    )
+    for step in steps:
+        async with unified(disks=disks, self_heal="off", off=[1]) as bench:
+            with pytest.raises(OSError, match="the namespace is empty, but c0 is not") as caught:
+                await step(bench)
+            assert caught.value.errno == errno.EIO
+    assert sorted(disks.namespace.image()) == ["/"]
+    assert [store.image() for store in disks.children] == before
+
+
+async def test_a_lost_namespace_is_noticed_also_when_the_filled_child_comes_later() -> None:
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        await bench.write("a", b"x")
+    disks.namespace = MemoryStore()
+    async with unified(disks=disks, off=[0]) as bench:
+        assert await bench.entries() == {}
+        bench.gates[0].turn(True)
+        assert await error_of(bench.entries()) == errno.EIO
+
+
+async def test_an_empty_volume_is_no_lost_namespace() -> None:
+    async with unified() as bench:
+        assert (await bench.top.lookup(bench.call, ROOT_LOC)).iatt.is_dir
+        await bench.write("a", b"")
+        await bench.unlink("a")
+        assert (await bench.top.lookup(bench.call, ROOT_LOC)).iatt.is_dir
+
+
+async def test_a_damaged_intent_is_eio() -> None:
+    async with unified() as bench:
+        await bench.write("a", b"x")
+        gfid = (await bench.find("a")).gfid
+        await bench.namespace.setxattr(bench.call, Loc(gfid), {bench.top.members.keys.intent: b"nonsense"})
+        assert await error_of(bench.find("a")) == errno.EIO

@@ -1,0 +1,87 @@
+"""One disk is full: only what is on it, or has to go there, is refused."""
+
+import errno
+
+import attrs
+import pytest
+
+import volgraph
+from tests.support.cluster.unify_bench import Bench, Gate, breaches, error_of, unified
+from volgraph.graph import fail
+from volgraph.translators import Memory, Unify
+
+pytestmark = pytest.mark.anyio
+
+
+class Full:
+    """The disk takes no new name."""
+
+    def __init__(self, gate: Gate, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.on, do = True, Gate._now
+
+        def now(self_: Gate, fop, *args, **kwargs):
+            if self.on and self_ is gate and fop.__name__ in ("mkdir", "rename", "create", "link"):
+                raise fail(errno.ENOSPC, self_.name)
+            return do(self_, fop, *args, **kwargs)
+
+        monkeypatch.setattr(Gate, "_now", now)
+
+
+async def emptied(bench: Bench, full: Full) -> None:
+    """Somebody makes room, and the disks are looked at again."""
+    full.on = False
+    bench.gates[1].turn(False)
+    bench.gates[1].turn(True)
+    await bench.settled()
+
+
+async def test_directories_are_made_and_moved_while_one_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with unified(3, scheduler="most-free") as bench:
+        await bench.mkdir("old")
+        await bench.write("old/f", b"text")
+        full = Full(bench.gates[1], monkeypatch)
+        await bench.mkdir("2025")
+        await bench.mkdir("2025/may")
+        await bench.rename("old", "new")
+        await bench.write("2025/may/g", b"more")
+
+        assert sorted(await bench.entries()) == ["2025", "new"]
+        assert await bench.read("new/f") == b"text"
+        await emptied(bench, full)
+        for path in ("2025", "2025/may", "new"):
+            await bench.find(path)
+        assert breaches(bench.disks) == []
+
+
+async def test_no_disk_has_room_for_a_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with unified(1) as bench:
+        Full(bench.gates[0], monkeypatch)
+        assert await error_of(bench.mkdir("d")) == errno.ENOSPC
+        assert await bench.entries() == {}
+
+
+async def test_a_disk_without_room_for_a_directory_says_so_and_can_be_drained() -> None:
+    disks = [Memory("a"), Memory("b")]
+    pool = Unify("pool", disks, namespace=Memory("names"))
+    async with volgraph.open(pool) as vol:
+        await vol.mkdir("/old")
+        await pool.drain("b")
+        await vol.write_bytes("/old/on-a", b"text")
+        await pool.undo_drain("b")
+        disks[0].mkdir = lambda *args: _no_room()
+        disks[0].statfs = lambda *args: _all_used(disks[1], *args)
+        await vol.mkdir("/new")
+        for change in (vol.rename, vol.link):
+            assert await error_of(change("/old/on-a", "/new/on-a")) == errno.ENOSPC
+        await vol.rename("/old", "/new/old")
+        assert ["has no room" in each.note for each in await pool.look_over()] == [True]
+        assert not (await pool.drain("a")).left
+        assert await vol.read_bytes("/new/old/on-a") == b"text"
+
+
+async def _no_room() -> None:
+    raise fail(errno.ENOSPC)
+
+
+async def _all_used(like: Memory, *args):
+    return attrs.evolve(await like.statfs(*args), bfree=0, bavail=0)

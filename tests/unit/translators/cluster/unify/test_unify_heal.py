@@ -1,0 +1,329 @@
+"""What `heal` finds in a unify, what it mends by itself, and what it does on request."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.support.cluster.unify_bench import ALL, Bench, Disks, breaches, but, filled, unified
+from volgraph.commands.found_lines import found_lines, is_left
+from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, NewAttributes, Translator
+from volgraph.shell_words import SpecWords
+from volgraph.translators.cluster.unify.known_disks import NOT_MOUNTED
+from volgraph.translators.cluster.unify.looking_over import Finding, LookingOver
+from volgraph.translators.storage.memory import Memory, MemoryStore
+
+pytestmark = pytest.mark.anyio
+
+CALL = Call(client="a person")
+
+
+async def write_on(node: Translator, parent: Gfid, name: str, data: bytes, gfid: Gfid) -> None:
+    """Put a file on a brick itself."""
+    await node.mknod(CALL.with_xdata({"gfid-req": gfid}), Loc(parent=parent, name=name.encode()), 0o100640, 0, 0)
+    await node.writev(CALL, Fd(gfid), data, 0)
+
+
+async def full_disk(store: MemoryStore, files: dict[str, bytes]) -> None:
+    """A disk that was full before: with directories and files of its own."""
+    async with Graph(Memory("m", store=store)) as graph:
+        for path, data in files.items():
+            parent = ROOT_GFID
+            *above, name = path.split("/")
+            for each in above:
+                loc = Loc(parent=parent, name=each.encode())
+                try:
+                    parent = (await graph.top.lookup(CALL, loc)).iatt.gfid
+                except FileNotFoundError:
+                    making = CALL.with_xdata({"gfid-req": graph.seams.new_gfid()})
+                    parent = (await graph.top.mkdir(making, loc, 0o750, 0)).iatt.gfid
+            await write_on(graph.top, parent, name, data, graph.seams.new_gfid())
+
+
+async def healed(bench: Bench, **how: object) -> list[Finding]:
+    return await bench.top.look_over(**how)
+
+
+async def test_where_all_is_well_nothing_is_found_and_nothing_changes() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    before = [store.image() for store in (disks.namespace, *disks.children)]
+    async with unified(disks=disks) as bench:
+        assert await healed(bench) == []
+    assert [store.image() for store in (disks.namespace, *disks.children)] == before
+
+
+async def test_a_stray_is_reported_and_adopted_on_request() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    async with unified(disks=disks) as bench:
+        directory = (await bench.find("d")).gfid
+        await write_on(bench.gates[1], directory, "x", b"film", bench.graph.seams.new_gfid())
+        await write_on(bench.gates[1], ROOT_GFID, "on0", b"other", bench.graph.seams.new_gfid())
+        strays = [
+            Finding("stray", b"/on0", ("c1",), "another object has this name"),
+            Finding("stray", b"/d/x", ("c1",)),
+        ]
+        assert await healed(bench, change=False) == strays
+        assert await healed(bench) == strays
+        assert await bench.tree() == ALL
+        assert await healed(bench, adopt=True, below=b"/d") == [Finding("adopted", b"/d/x", ("c1",))]
+        assert await healed(bench, adopt=True) == [
+            Finding("adopted", b"/on0", ("c1",), "as on0.from-c1, newer than the file that keeps the name")
+        ]
+        assert await bench.tree() == ALL | {"d/x": b"film", "on0.from-c1": b"other"}
+        assert await healed(bench) == []
+        assert breaches(disks) == []
+
+
+async def test_what_a_mirror_has_kept_beside_a_file_is_shown_by_every_heal() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    async with unified(disks=disks) as bench:
+        name = "on1.conflict-blue-2026-12-23.txt"
+        await write_on(bench.gates[1], ROOT_GFID, name, b"other", bench.graph.seams.new_gfid())
+        assert await healed(bench, change=False) == [Finding("stray", f"/{name}".encode(), ("c1",))]
+        assert await healed(bench) == [Finding("adopted", f"/{name}".encode(), ("c1",))]
+        assert await bench.tree() == ALL | {name: b"other"}
+        assert breaches(disks) == []
+
+
+async def test_a_file_keeps_its_ending_when_it_gets_another_name() -> None:
+    disks = Disks.blank(2)
+    async with unified(disks=disks, scheduler="most-free") as bench:
+        await bench.write("a.jpg", b"1")
+        other = 1 - bench.holders("a.jpg")[0]
+        await write_on(bench.gates[other], ROOT_GFID, "a.jpg", b"2", bench.graph.seams.new_gfid())
+        await healed(bench, adopt=True)
+        assert await bench.tree() == {"a.jpg": b"1", f"a.from-c{other}.jpg": b"2"}
+
+
+async def test_a_lost_file_is_reported_with_its_size_until_it_is_removed() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    disks.children[0].take_away(disks.children[0].root, b"on0", 0)
+    async with unified(disks=disks) as bench:
+        assert await healed(bench) == [Finding("lost", b"/on0", note="3 bytes")]
+        await bench.unlink("on0")
+        assert await healed(bench) == []
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "told"), [("a program writes the file anew", []), ("its disk goes away", ["failed"])]
+)
+async def test_what_changes_before_the_name_of_a_lost_file_is_removed_counts(
+    monkeypatch: pytest.MonkeyPatch, meanwhile: str, told: list[str]
+) -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    disks.children[0].take_away(disks.children[0].root, b"on0", 0)
+    async with unified(disks=disks) as bench:
+        discard = LookingOver._discard
+
+        async def later(self: LookingOver, gfid: Gfid, loc: Loc) -> bool:
+            if meanwhile == "its disk goes away":
+                bench.gates[0].turn(False)
+            else:
+                await bench.unlink("on0")
+                await bench.write("on0", b"new")
+            return await discard(self, gfid, loc)
+
+        monkeypatch.setattr(LookingOver, "_discard", later)
+        assert [each.kind for each in await healed(bench, discard=True)] == told
+        assert "on0" in await bench.entries()
+
+
+async def test_of_two_copies_with_the_same_bytes_one_goes_and_others_wait_for_a_person() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    async with unified(disks=disks) as bench:
+        for name, data in (("on0", b"on0"), ("d/on0", b"differs")):
+            above = (await bench.find("d")).gfid if "/" in name else ROOT_GFID
+            await write_on(bench.gates[1], above, "on0", data, (file := await bench.find(name)).gfid)
+            await bench.gates[1].setattr(CALL, Loc(file.gfid), NewAttributes(mode=file.mode & 0o777))
+        (double,) = await healed(bench)
+        assert double == Finding("double", b"/d/on0", ("c0", "c1"), double.note)
+        assert re.fullmatch(r"c0 has the one that is read; c0: 5 bytes of [\d: -]+; c1: 7 bytes of .+", double.note)
+        assert bench.holders("on0") == [0]
+    async with unified(disks=disks) as bench:
+        assert await bench.read("d/on0") == b"d/on0"
+        assert bench.top.health == "up, two disks may have different versions of a file (heal shows both)"
+        assert await healed(bench, keep="c1", below=b"/d/on0") == []
+        assert await bench.read("d/on0") == b"differs"
+        assert await healed(bench) == []
+        assert bench.top.health == "up"
+        assert breaches(disks) == []
+
+
+async def test_a_decision_about_one_file_removes_no_version_of_another() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    async with unified(disks=disks) as bench:
+        for name, above in (("on0", ROOT_GFID), ("d/on0", (await bench.find("d")).gfid)):
+            await write_on(bench.gates[1], above, "on0", b"differs", (await bench.find(name)).gfid)
+        await healed(bench, keep="other")  # a child that has neither
+        assert [bench.holders("on0"), bench.holders("d/on0")] == [[0, 1], [0, 1]]
+        await healed(bench, keep="c1", below=b"/on0")
+        assert [bench.holders("on0"), bench.holders("d/on0")] == [[1], [0, 1]]
+
+
+async def test_a_file_under_an_old_path_gets_the_right_one() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    async with unified(disks=disks) as bench:
+        loc, old = await bench.loc("on1"), await bench.loc("d/strange")
+        await bench.gates[1].rename(bench.call, loc, old)
+        assert await bench.read("on1") == b"on1"
+        assert await healed(bench) == []
+        assert breaches(disks) == []
+
+
+async def test_labels_and_missing_directories_are_made() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    for inode in disks.namespace.inodes.values():
+        inode.xattrs.pop("trusted.volgraph.one.label", None)
+    disks.children[1].take_away(disks.children[1].root, b"empty", 0)
+    async with unified(disks=disks) as bench:
+        assert await healed(bench) == []
+        assert breaches(disks) == []
+    async with unified(disks=disks, off=[1]) as bench:
+        assert (await bench.find("on1")).size == 3
+
+
+async def test_a_lost_namespace_is_built_anew_from_all_disks_and_not_from_some() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    disks.namespace = MemoryStore()
+    async with unified(disks=disks, off=[1]) as bench:
+        with pytest.raises(OSError, match="heal --adopt"):
+            await bench.entries()
+        with pytest.raises(OSError, match="c1 down"):
+            await healed(bench, adopt=True)
+        assert list(disks.namespace.image()) == ["/"]
+    async with unified(disks=disks) as bench:
+        assert {each.kind for each in await healed(bench, adopt=True)} == {"adopted"}
+        assert await bench.tree() == ALL
+        assert breaches(disks) == []
+
+
+async def test_disks_that_were_full_before_become_one_tree() -> None:
+    disks = Disks.blank(3)
+    await full_disk(disks.children[0], {"films/a": b"A", "both": b"zero"})
+    await full_disk(disks.children[1], {"films/old/b": b"B", "both": b"one"})
+    async with unified(disks=disks) as bench:
+        await healed(bench, adopt=True)
+        assert await bench.tree() == {
+            "films": None,
+            "films/a": b"A",
+            "films/old": None,
+            "films/old/b": b"B",
+            "both": b"zero",
+            "both.from-c1": b"one",
+        }
+        assert await healed(bench) == []
+        assert breaches(disks) == []
+
+
+async def test_a_disk_that_is_away_makes_no_file_lost() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    async with unified(disks=disks, off=[1]) as bench:
+        assert await healed(bench) == []
+        assert sorted(await bench.entries()) == ["d", "empty", "on0", "on1"]
+    async with unified(disks=disks) as bench:
+        assert await bench.tree() == but()
+
+
+async def test_a_disk_that_is_empty_when_the_names_are_built_is_named_as_it_may_not_be_mounted() -> None:
+    disks = Disks.blank(3)
+    await full_disk(disks.children[0], {"film": b"1"})
+    await full_disk(right := MemoryStore(), {"song": b"2"})
+    async with unified(disks=disks) as bench:
+        found = await healed(bench, adopt=True)
+        assert [(each.kind, each.children) for each in found] == [("empty", ("c1", "c2")), ("adopted", ("c0",))]
+        assert not is_left(found)
+        assert await healed(bench, adopt=True) == []
+
+    disks.children[1] = right  # it was not mounted then
+    async with unified(disks=disks) as bench:
+        assert await bench.tree() == {"film": b"1"}
+        assert bench.top.members.kept_out == {"c1": NOT_MOUNTED}
+        await bench.top.accept("c1")
+        await healed(bench, adopt=True)
+        assert await bench.tree() == {"film": b"1", "song": b"2"}
+
+
+async def test_a_lost_namespace_is_not_built_while_a_disk_is_unmounted() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    disks.namespace = MemoryStore()
+    right, disks.children[1] = disks.children[1], MemoryStore()
+    for _ in range(2):
+        async with unified(disks=disks) as bench:
+            with pytest.raises(OSError, match="c1 is kept out: its disk is not mounted"):
+                await healed(bench, adopt=True)
+            assert list(disks.children[1].image()) == ["/"]
+
+    disks.children[1] = right
+    async with unified(disks=disks) as bench:
+        await healed(bench, adopt=True)
+        assert await bench.tree() == ALL
+        assert bench.top.members.kept_out == {}
+
+
+async def test_all_names_of_a_hard_linked_file_are_adopted_also_in_several_directories() -> None:
+    disks = Disks.blank(2)
+    await full_disk(disks.children[0], {"a/z/one": b"1"})
+    async with Graph(Memory("m", store=disks.children[0])) as graph:
+        parent = ROOT_GFID
+        for name in (b"a", b"z", b"one"):
+            above, parent = parent, (await graph.top.lookup(CALL, Loc(parent=parent, name=name))).iatt.gfid
+        await graph.top.link(CALL, Loc(parent), Loc(parent=ROOT_GFID, name=b"two"))
+        await graph.top.link(CALL, Loc(parent), Loc(parent=above, name=b"three"))
+    async with unified(disks=disks) as bench:
+        assert {each.path for each in await healed(bench, adopt=True) if each.kind == "adopted"} == {
+            *(b"/a", b"/a/z", b"/a/z/one", b"/a/z/three", b"/two")
+        }
+        assert await bench.tree() == {"a": None, "a/z": None, "a/z/one": b"1", "a/z/three": b"1", "two": b"1"}
+        assert await healed(bench) == []
+        assert breaches(disks) == []
+
+
+async def test_a_further_name_that_a_person_has_made_on_a_disk_is_a_stray() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    async with unified(disks=disks) as bench:
+        await bench.gates[0].link(bench.call, await bench.loc("on0"), await bench.loc("d/again"))
+        for change in (False, True):
+            assert await healed(bench, change=change) == [
+                Finding("stray", b"/d/again", ("c0",), "another name of a file of the volume")
+            ]
+        assert await healed(bench, adopt=True) == [Finding("adopted", b"/d/again", ("c0",))]
+        assert await bench.read("d/again") == b"on0"
+        assert breaches(disks) == []
+
+
+async def test_a_directory_gets_another_name_where_a_file_has_its_own() -> None:
+    disks = Disks.blank(2)
+    await full_disk(disks.children[0], {"x": b"1"})
+    await full_disk(disks.children[1], {"x/y": b"2"})
+    async with unified(disks=disks) as bench:
+        assert await healed(bench, adopt=True) == [
+            Finding("adopted", b"/x", ("c0",)),
+            Finding("adopted", b"/x", ("c1",), "as x.from-c1"),
+            Finding("adopted", b"/x.from-c1/y", ("c1",)),
+        ]
+        assert await bench.tree() == {"x": b"1", "x.from-c1": None, "x.from-c1/y": b"2"}
+        assert breaches(disks) == []
+
+
+def test_of_many_findings_some_are_named_and_the_others_counted() -> None:
+    found = [Finding("adopted", b"/%d" % number, ("a",)) for number in range(1000)]
+    assert list(found_lines(found, SpecWords("pool.vol"), limit=2)) == [
+        "adopted      /0  on a",
+        "adopted      /1  on a",
+        "adopted      998 more. With --list each has a line",
+    ]
+    assert len(list(found_lines(found, SpecWords("pool.vol")))) == 1000

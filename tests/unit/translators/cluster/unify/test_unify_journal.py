@@ -1,0 +1,118 @@
+"""A program that has the disks to itself writes its intents into a file of the namespace. Nobody sees that file."""
+
+from __future__ import annotations
+
+from random import Random
+from stat import S_IFREG
+
+import anyio
+import pytest
+
+from tests.support.cluster.unify_bench import Disks, Plan, breaches, error_of, unified
+from volgraph.graph import ROOT_GFID, Call, Gfid, Loc
+from volgraph.translators.cluster.unify.hidden import JOURNAL
+from volgraph.translators.cluster.unify.journal import RECORD_BYTES
+from volgraph.translators.storage.memory import Memory
+from volgraph.translators.storage.memory.sparse import PAGE
+
+pytestmark = pytest.mark.anyio
+
+ONE, OTHER = Gfid(b"1" * 16), Gfid(b"2" * 16)
+HEAD_BYTES = 18
+"""Of a record: what stands before the intent."""
+ON_DISK = f"/{JOURNAL.name.decode()}"
+
+
+async def left_by_a_killed_client(disks: Disks) -> None:
+    """The client dies while it removes a file."""
+    plan = Plan(shared=False)
+    async with unified(disks=disks, plan=plan) as bench:
+        await bench.write("a", b"A")
+        await bench.write("b", b"B")
+        plan.at, plan.fate = len(plan.seen) + 4, "die"
+        assert await error_of(bench.unlink("a"))
+    assert ON_DISK in disks.namespace.image()
+
+
+async def test_the_journal_is_there_while_a_program_changes_names_and_callers_do_not_see_it() -> None:
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        await bench.write("a", b"A")
+        assert ON_DISK in disks.namespace.image()
+        assert await bench.tree() == {"a": b"A"}
+        assert list(await bench.entries()) == ["a"]
+        with pytest.raises(FileNotFoundError):
+            await bench.find(ON_DISK[1:])
+        assert await bench.top.look_over() == []
+    assert ON_DISK not in disks.namespace.image()
+
+
+@pytest.mark.parametrize("shared", [False, True])
+async def test_the_next_program_completes_what_a_killed_one_has_written_down(shared: bool) -> None:
+    disks = Disks.blank(2)
+    await left_by_a_killed_client(disks)
+    async with unified(disks=disks, plan=Plan(shared=shared)) as bench:
+        assert await bench.tree() == {"b": b"B"}
+        assert ON_DISK not in disks.namespace.image()
+        assert breaches(disks) == []
+
+
+async def test_a_record_of_which_only_a_part_is_written_does_not_count() -> None:
+    async with unified() as bench:
+        gate, journal = bench.namespace, bench.top.members.journal
+        gate.writev = lambda call, fd, data, *rest: gate.child.writev(call, fd, data[: HEAD_BYTES + 2], *rest)
+        assert not await journal.add(ONE, b"an intent")
+        assert journal.under_way == {}
+        assert not any(bench.disks.namespace.image()[ON_DISK].content[:HEAD_BYTES])
+
+
+async def test_a_record_that_a_loss_of_power_has_cut_short_is_no_intent() -> None:
+    disks = Disks.blank(2)
+    await left_by_a_killed_client(disks)
+    journal = disks.namespace.root.names[JOURNAL.name]
+    whole = journal.contents.read(0, journal.contents.size)
+    journal.contents.write(HEAD_BYTES, bytes(len(whole) - HEAD_BYTES))  # zeros where the intent stood
+    async with unified(disks=disks) as bench:
+        await bench.unlink("a")  # a lost file by now
+        assert await bench.tree() == {"b": b"B"}
+
+
+async def test_a_file_can_be_removed_though_the_namespace_is_full() -> None:
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        await bench.write("a", b"A")
+    async with unified(disks=disks) as bench:
+        brick = bench.namespace.child
+        assert isinstance(brick, Memory)
+        brick.store.pages = brick.size_limit // PAGE
+        await bench.unlink("a")
+        assert await bench.tree() == {}
+        assert breaches(disks) == []
+
+
+@pytest.mark.both_loops
+async def test_the_end_of_one_change_does_not_wipe_out_the_record_of_the_next() -> None:
+    """Calls on a mirror may overtake each other."""
+    for seed in range(20):
+        async with unified() as bench:
+            journal = bench.top.members.journal
+            await journal.add(ONE, b"one")
+            bench.namespace.dither = Random(seed)
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(journal.remove, ONE)
+                tasks.start_soon(journal.add, OTHER, b"other")
+            contents = bench.disks.namespace.root.names[JOURNAL.name].contents
+            assert OTHER in contents.read(0, contents.size)
+
+
+async def test_new_files_that_are_refused_leave_nothing_in_the_journal() -> None:
+    """Else a user without rights could fill the disk of the namespace, and the memory."""
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        await bench.write("a", b"A")
+        for number in range(1, 4):
+            stranger = Call(uid=1000, gid=1000, xdata={"gfid-req": Gfid(bytes([number]) * 16)})
+            with pytest.raises(PermissionError):
+                await bench.top.mknod(stranger, Loc(parent=ROOT_GFID, name=b"new"), S_IFREG | 0o644, 0, 0)
+        assert disks.namespace.root.names[JOURNAL.name].contents.size <= RECORD_BYTES
+    assert ON_DISK not in disks.namespace.image()

@@ -1,0 +1,233 @@
+"""A unify knows its disks by their ids: an empty folder in the place of a disk is a disk that is away."""
+
+from __future__ import annotations
+
+import errno
+from typing import Any
+
+import pytest
+
+from tests.support.cluster.unify_bench import Bench, Disks, breaches, error_of, unified
+from volgraph.graph import ROOT_LOC, State, Translator
+from volgraph.translators.cluster.unify.known_disks import (
+    ANOTHER_DISK,
+    NOT_MOUNTED,
+    SAME_DISK,
+    Disk,
+    Verdict,
+    decoded,
+    encoded,
+    judge,
+)
+from volgraph.translators.storage.memory import MemoryStore
+
+pytestmark = pytest.mark.anyio
+
+
+async def filled(disks: Disks) -> None:
+    """`on0` is on the first child, `on1` on the second."""
+    async with unified(disks=disks) as bench:
+        await bench.mkdir("d")
+        for name in ("on0", "on1"):
+            await bench.write(name, name.encode())
+
+
+def as_released(disks: Disks) -> Disks:
+    """The disks as the first release has left them: without ids."""
+    for store in (disks.namespace, *disks.children):
+        for key in [key for key in store.root.xattrs if key.startswith("trusted.volgraph.disk")]:
+            del store.root.xattrs[key]
+    return disks
+
+
+async def kept_out(bench: Bench) -> dict[str, str]:
+    """The reasons, after a first fop."""
+    await bench.entries()
+    return bench.top.members.kept_out
+
+
+async def test_nothing_is_written_into_the_empty_mount_point_of_a_disk() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    right, disks.children[1] = disks.children[1], MemoryStore()
+    async with unified(disks=disks) as bench:
+        assert await kept_out(bench) == {"c1": NOT_MOUNTED}
+        for name in "xyz":
+            await bench.write(name, b"")
+        await bench.find("d")
+        assert await error_of(bench.read("on1")) == errno.ENOTCONN
+        assert await error_of(bench.write("on1", b"new")) == errno.ENOTCONN
+        assert list(disks.children[1].image()) == ["/"]
+        assert bench.top.state is State.UP
+        assert "heal --accept c1" in bench.top.kept_out["c1"]
+
+    disks.children[1] = right
+    async with unified(disks=disks) as bench:
+        assert await kept_out(bench) == {}
+        assert await bench.read("on1") == b"on1"
+        assert breaches(disks) == []
+
+
+async def test_a_disk_that_goes_while_the_volume_is_in_use_is_away_too() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    async with unified(disks=disks) as bench:
+        assert await bench.read("on1") == b"on1"
+        gate = bench.gates[1]
+        gate.turn(False)
+        right, gate.child.store = gate.child.store, MemoryStore()
+        gate.turn(True)
+        assert await error_of(bench.read("on1")) == errno.ENOTCONN
+        gate.turn(False)
+        gate.child.store = right
+        gate.turn(True)
+        assert await bench.read("on1") == b"on1"
+
+
+async def test_with_no_disk_mounted_the_volume_is_down_and_says_why() -> None:
+    disks = Disks.blank(1)
+    async with unified(disks=disks) as bench:
+        await bench.mkdir("d")
+    disks.children[0] = MemoryStore()
+    async with unified(disks=disks) as bench:
+        await error_of(bench.find("d"))
+        await bench.top._look_at_disks()
+        assert (bench.top.state, bench.top.down_reason) == (State.DOWN, f"c0 is kept out: {NOT_MOUNTED}")
+
+
+async def test_a_person_accepts_a_blank_disk_and_its_directories_are_made() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    old, disks.children[1] = disks.children[1], MemoryStore()
+    async with unified(disks=disks) as bench:
+        await bench.top.accept("c1")
+        await bench.find("d")
+        assert list(disks.children[1].image()) == ["/", "/d"]
+    disks.children[1] = old
+    async with unified(disks=disks) as bench:
+        assert await kept_out(bench) == {"c1": ANOTHER_DISK}
+        await bench.top.accept("c1")
+        assert await bench.read("on1") == b"on1"
+
+
+async def test_a_new_disk_in_the_spec_gets_files_at_once() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    disks.children.append(MemoryStore())
+    async with unified(disks=disks) as bench:
+        assert await kept_out(bench) == {}
+        for name in "xyz":
+            await bench.write(name, b"")
+        assert any(bench.holders(name) == [2] for name in "xyz")
+    disks.children[2] = MemoryStore()
+    async with unified(disks=disks) as bench:
+        assert await kept_out(bench) == {"c2": NOT_MOUNTED}
+
+
+async def test_disks_may_change_places_in_the_spec() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    disks.children.reverse()
+    async with unified(disks=disks) as bench:
+        assert await kept_out(bench) == {}
+        assert await bench.read("on1") == b"on1"
+
+
+# --- volumes of the first release ------------------------------------------------------------------------------------
+
+
+async def test_a_volume_of_the_first_release_gets_its_ids_once_all_children_are_up() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    as_released(disks)
+    async with unified(disks=disks, off=[1]) as bench:
+        assert await bench.read("on0") == b"on0"
+        assert disks.namespace.root.xattrs.get(bench.top.members.keys.disk_list) is None
+    async with unified(disks=disks) as bench:
+        assert await bench.tree() == {"d": None, "on0": b"on0", "on1": b"on1"}
+    disks.children[1] = MemoryStore()
+    async with unified(disks=disks) as bench:
+        assert await kept_out(bench) == {"c1": NOT_MOUNTED}
+
+
+async def test_a_volume_of_the_first_release_with_an_unmounted_disk_does_not_take_the_mount_point_for_it() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    right, disks.children[1] = as_released(disks).children[1], MemoryStore()
+    async with unified(disks=disks) as bench:
+        assert await kept_out(bench) == {"c1": NOT_MOUNTED}
+        assert list(disks.children[1].image()) == ["/"]
+    disks.children[1] = right
+    async with unified(disks=disks) as bench:
+        assert await kept_out(bench) == {}
+        assert await bench.read("on1") == b"on1"
+
+
+async def test_callers_neither_see_nor_change_the_ids() -> None:
+    disks = Disks.blank(2)
+    await filled(disks)
+    async with unified(disks=disks) as bench:
+        await bench.find("d")
+        members = bench.top.members
+        assert (await bench.top.getxattr(bench.call, ROOT_LOC, None)).values == {}
+        listed = await bench.top.lookup(bench.call.with_xdata({"list-xattr": 1}), ROOT_LOC)
+        assert members.keys.all.isdisjoint(listed.xdata or {})
+        assert await error_of(bench.top.getxattr(bench.call, ROOT_LOC, members.keys.disk_list)) == errno.ENODATA
+        with pytest.raises(PermissionError):
+            await bench.top.setxattr(bench.call, ROOT_LOC, {members.keys.disk_id: b"x"})
+        with pytest.raises(PermissionError):
+            await bench.top.removexattr(bench.call, ROOT_LOC, members.keys.disk_list)
+
+
+# --- the verdict -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("known", "found", "wanted"),
+    [
+        ({}, {"a": "", "b": ""}, Verdict({}, {}, ["a", "b"])),
+        ({"1": "a", "2": "b"}, {"a": "1", "b": "2"}, Verdict({}, {}, [])),
+        ({"1": "a", "2": "b"}, {"a": "1", "b": ""}, Verdict({"b": NOT_MOUNTED}, {}, [])),
+        ({"1": "a", "2": "b"}, {"a": "1", "b": "3"}, Verdict({"b": ANOTHER_DISK}, {}, [])),
+        ({"1": "a", "2": "b"}, {"a": "2", "b": "1"}, Verdict({}, {"2": "a", "1": "b"}, [])),
+        ({"1": "a", "2": "b"}, {"a": "1", "x": "2"}, Verdict({}, {"2": "x"}, [])),
+        ({"1": "a", "2": "b"}, {"a": "1", "c": "1"}, Verdict({"c": SAME_DISK + "a"}, {}, [])),
+        ({"1": "a"}, {"c": "1", "a": "1"}, Verdict({"c": SAME_DISK + "a"}, {}, [])),
+        ({"1": "a"}, {"a": "1", "c": ""}, Verdict({}, {}, ["c"])),
+        ({"1": "a"}, {"a": "1", "c": "9"}, Verdict({}, {}, ["c"])),
+        ({"1": "a", "": "b"}, {"a": "1", "b": ""}, Verdict({}, {}, ["b"])),
+        # A new disk at a name whose own disk has another name in the spec.
+        ({"1": "a"}, {"b": "1", "a": ""}, Verdict({}, {"1": "b"}, ["a"])),
+    ],
+)
+def test_what_the_ids_say(known: dict[str, str], found: dict[str, str], wanted: Verdict) -> None:
+    assert judge([Disk(id, name) for id, name in known.items()], found) == wanted
+
+
+def test_a_list_of_disks_reads_back_and_a_damaged_one_is_eio() -> None:
+    disks = [Disk("0f", "a"), Disk("ff", "é")]
+    assert decoded(encoded(disks)) == disks
+    assert decoded(b"") is None
+    for damaged in (b"x", b"3", b"[1]", b'[{"id": "1"}]', b"\xff"):
+        with pytest.raises(OSError, match="damaged") as caught:
+            decoded(damaged)
+        assert caught.value.errno == errno.EIO
+
+
+@pytest.mark.parametrize("then", [{}, {"c1": NOT_MOUNTED}])
+async def test_each_answer_is_its_childs_own_though_other_disks_are_kept_out_meanwhile(then: dict[str, str]) -> None:
+    async with unified(disks=Disks.blank(3)) as bench:
+        await bench.entries()
+        members = bench.top.members
+        members.keep_out({"c0": NOT_MOUNTED})
+        asking = members.ask_children(Translator.lookup, members.own_call(), ROOT_LOC)
+        lookup = bench.top.children[2].relay
+
+        def meanwhile(*args: Any) -> Any:
+            members.keep_out(then)
+            return lookup(*args)
+
+        bench.top.children[2].relay = meanwhile
+        outcomes = await asking
+
+        assert [(each.child.name, each.ok) for each in outcomes] == [("c0", False), ("c1", True), ("c2", True)]

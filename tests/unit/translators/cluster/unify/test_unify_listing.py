@@ -1,0 +1,115 @@
+"""Where a listing of a unify takes the attributes of many files from."""
+
+from __future__ import annotations
+
+import stat
+
+import pytest
+
+from tests.support.cluster.unify_bench import Bench, Plan, unified
+from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc
+from volgraph.translators.cluster.unify.intents import Intent, intent_on
+
+pytestmark = pytest.mark.anyio
+
+CHILDREN = 3
+FILES = 30
+SIZES = {f"f{number:02}": number for number in range(FILES)}
+"""The sizes of the files by name. The first child has f00, f03 and so on."""
+
+
+async def fill(bench: Bench, known: bool) -> None:
+    """`known`: the unify knows which child has which file."""
+    for name, size in SIZES.items():
+        await bench.write(name, b"x" * size)
+    await bench.mkdir("d")
+    if not known:
+        bench.top.members.inodes.clear()
+    bench.plan.seen.clear()
+
+
+async def sizes(bench: Bench) -> dict[str, int | None]:
+    entries = await bench.entries()
+    assert (found := entries.pop("d")) is not None
+    assert found.is_dir
+    return {name: None if iatt is None else iatt.size for name, iatt in entries.items()}
+
+
+@pytest.mark.parametrize("known", [True, False], ids=["known", "unknown"])
+async def test_many_files_cost_one_listing_of_each_child(known: bool) -> None:
+    async with unified(CHILDREN, plan=Plan(shared=True)) as bench:
+        await fill(bench, known)
+        assert await sizes(bench) == SIZES
+        asked = [node for node, fop in bench.plan.seen if fop in ("lookup", "readdirp")]
+        assert sorted(asked) == ["c0", "c1", "c2", "names"]
+
+
+@pytest.mark.parametrize("known", [True, False], ids=["known", "unknown"])
+async def test_disks_of_the_programs_own_are_asked_for_each_file(known: bool) -> None:
+    """That takes less than a listing of each child."""
+    async with unified(CHILDREN) as bench:
+        await fill(bench, known)
+        assert await sizes(bench) == SIZES
+        assert [fop for node, fop in bench.plan.seen if node != "names"] == ["stat"] * FILES
+
+
+@pytest.mark.parametrize("shared", [False, True], ids=["alone", "shared"])
+async def test_in_a_directory_of_several_pages_each_file_is_asked_for_at_one_child(shared: bool) -> None:
+    async with unified(CHILDREN, plan=Plan(shared=shared)) as bench:
+        await fill(bench, known=False)
+        for _ in range(3):
+            fd, offset, found = Fd(ROOT_GFID, is_dir=True), 0, {}
+            await bench.top.opendir(bench.call, Loc(ROOT_GFID), fd)
+            bench.plan.seen.clear()
+            while entries := (await bench.top.readdirp(bench.call, fd, 1000, offset)).entries:
+                assert len(entries) < FILES
+                assert not any(entry.xdata for entry in entries)
+                found |= {entry.name.decode(): entry.iatt.size for entry in entries if entry.iatt.is_file}
+                offset = entries[-1].offset
+            assert len([fop for node, fop in bench.plan.seen if node != "names"]) == FILES
+            bench.top.release(fd)
+            assert found == SIZES
+
+
+async def test_a_listing_does_not_take_a_file_with_an_intent_for_settled() -> None:
+    async with unified(CHILDREN) as bench:
+        await fill(bench, known=True)
+        members, gfids = bench.top.members, [(await bench.find(name)).gfid for name in ("f01", "f02")]
+        intent = Intent(ROOT_GFID, b"f01").encode()
+        await members.namespace.setxattr(bench.call, Loc(gfids[0]), {members.keys.intent: intent})
+        members.inodes.clear()
+        assert await sizes(bench) == SIZES
+        assert [members.settled_place(gfid) for gfid in gfids] == [None, None]
+        assert await bench.read("f01") == b"x"
+        assert await intent_on(members, gfids[0]) is None
+
+
+@pytest.mark.parametrize("known", [True, False], ids=["known", "unknown"])
+async def test_of_a_child_that_is_down_there_are_names_without_attributes(known: bool) -> None:
+    async with unified(CHILDREN) as bench:
+        await fill(bench, known)
+        bench.gates[0].turn(False)
+        assert await sizes(bench) == {name: size if size % CHILDREN else None for name, size in SIZES.items()}
+
+
+@pytest.mark.parametrize("labelled", [True, False], ids=["label", "no label"])
+@pytest.mark.parametrize("same", [True, False], ids=["the same file", "another file"])
+async def test_of_a_name_that_two_children_have_the_label_tells_the_holder(same: bool, labelled: bool) -> None:
+    async with unified(CHILDREN) as bench:
+        await fill(bench, known=False)
+        members, own = bench.top.members, (await bench.find("f03")).gfid
+        gfid = own if same else Gfid(b"stray file".ljust(16))
+        if not labelled:
+            await members.namespace.removexattr(bench.call, Loc(own), members.keys.label)
+        bench.top.members.inodes.clear()
+        loc = Loc(parent=ROOT_GFID, name=b"f03")
+        await bench.gates[1].mknod(bench.call.with_xdata({"gfid-req": gfid}), loc, stat.S_IFREG | 0o644, 0, 0)
+        assert await sizes(bench) == {**SIZES, "f03": None if same and not labelled else 3}
+
+
+async def test_a_disk_that_is_kept_out_is_not_asked() -> None:
+    async with unified(CHILDREN) as bench:
+        await fill(bench, known=False)
+        bench.top.members.keep_out({"c0": "it is another disk"})
+        assert await sizes(bench) == {name: size if size % CHILDREN else None for name, size in SIZES.items()}
+        assert "c0" not in {node for node, _ in bench.plan.seen}

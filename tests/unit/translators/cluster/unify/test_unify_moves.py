@@ -1,0 +1,281 @@
+"""Files move from one child to another: what moves, what stays, and what a failure leaves."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from contextlib import suppress
+
+import anyio
+import pytest
+
+from tests.support.cluster.unify_bench import Bench, Disks, Plan, breaches, clients, error_of, unified
+from volgraph.graph import Fd, Flock, Loc, LockCommand, LockType, NewAttributes
+from volgraph.translators.cluster.unify.moved import Left
+from volgraph.translators.features.shard.sizes import SIZE_KEY
+from volgraph.translators.storage.memory import Memory, MemoryStore
+from volgraph.translators.storage.memory.sparse import PAGE
+
+pytestmark = pytest.mark.anyio
+
+FAILURES_AT = {"die": 13, "down": 23, "lose": 29, "refuse": 31}
+"""Each way to fail is tried at every so many calls."""
+
+
+async def fill(bench: Bench) -> dict[str, object]:
+    """Some of all that a child may have: on c0, as there is no other."""
+    await bench.mkdir("d")
+    await bench.write("f", b"F" * 5000)
+    await bench.write("two", b"names")
+    await bench.link("two", "d/too")
+    await bench.symlink("f", "d/s")
+    return await bench.tree()
+
+
+async def with_second_disk(disks: Disks) -> None:
+    """Add a blank disk, and let the unify know it."""
+    disks.children.append(MemoryStore())
+    async with unified(disks=disks) as bench:
+        await bench.settled()
+        await bench.find("d")
+
+
+@pytest.mark.parametrize("fate", FAILURES_AT)
+async def test_a_mover_that_fails_at_any_call_loses_and_doubles_nothing(fate: str) -> None:
+    await fail_at_every(FAILURES_AT[fate], fate)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("fate", FAILURES_AT)
+async def test_the_same_at_every_single_call(fate: str) -> None:
+    await fail_at_every(1, fate)
+
+
+async def fail_at_every(step: int, fate: str) -> None:
+    """Afterwards every file reads as before and can be written. The next drain completes the work, and leaves
+    nothing behind."""
+    struck, at = True, 0
+    while struck:
+        disks, plan = Disks.blank(1), Plan(armed=False)
+        async with unified(disks=disks) as bench:
+            wanted = await fill(bench)
+        await with_second_disk(disks)
+        async with unified(disks=disks, plan=plan) as bench:
+            await bench.settled()
+            plan.at, plan.fate, plan.armed = at, fate, True
+            with suppress(OSError):
+                await bench.top.drain("c0")
+            struck, plan.armed = len(plan.seen) > at, False
+        async with unified(disks=disks) as bench:
+            assert await bench.tree() == wanted, at
+            await bench.write("f", b"new")
+            moved = await bench.top.drain("c0")
+            assert moved.left == [], at
+            assert await bench.tree() == {**wanted, "f": b"new"}, at
+        assert breaches(disks) == [], at
+        assert [path for path in disks.children[0].image() if path not in ("/", "/d")] == [], at
+        at += step
+    assert at > 100
+
+
+async def test_a_file_keeps_all_that_it_has() -> None:
+    async with unified(2) as bench:
+        await bench.write("f", b"F")
+        loc = Loc((await bench.find("f")).gfid)
+        await bench.top.setxattr(bench.call, loc, {"user.colour": b"red", SIZE_KEY: b"of a file in blocks"})
+        new = NewAttributes(mode=0o4750, uid=7, gid=8, atime_ns=5_000_000_001, mtime_ns=6_000_000_001)
+        await bench.top.setattr(bench.call, loc, new)
+        before = await bench.find("f")
+        await bench.top.drain("c0")
+        after = await bench.find("f")
+        assert bench.holders("f") == [1]
+        assert (after.mode, after.uid, after.gid) == (stat.S_IFREG | 0o4750, 7, 8)
+        assert (after.mtime_ns, after.atime_ns) == (before.mtime_ns, before.atime_ns)
+        assert (await bench.top.getxattr(bench.call, loc, "user.colour")).values == {"user.colour": b"red"}
+        assert (await bench.top.getxattr(bench.call, loc, SIZE_KEY)).values == {SIZE_KEY: b"of a file in blocks"}
+
+
+async def test_a_long_file_with_holes_is_copied_whole_and_keeps_them() -> None:
+    async with unified(2) as bench:
+        fd = await bench.create("f")
+        for offset in (0, 5 << 20):
+            await bench.top.writev(bench.call, fd, b"data", offset)
+        await bench.top.drain("c0")
+        assert await bench.read("f") == b"data" + bytes((5 << 20) - 4) + b"data"
+        assert bench.disks.children[1].pages < 600
+
+
+async def test_a_file_that_a_program_has_locked_stays_until_it_is_unlocked() -> None:
+    async with unified(2) as bench:
+        fd = await bench.create("f")
+        await bench.top.lk(bench.call, fd, LockCommand.SET, Flock(LockType.WRITE, 0, 10))
+        moved = await bench.top.drain("c0")
+        assert [each.path for each in moved.left] == [b"/f"]
+        assert "locked" in moved.left[0].why
+        assert bench.holders("f") == [0]
+        await bench.top.lk(bench.call, fd, LockCommand.SET, Flock(LockType.UNLOCK, 0, 10))
+        assert (await bench.top.drain("c0")).left == []
+        assert bench.holders("f") == [1]
+
+
+@pytest.mark.both_loops
+async def test_programs_that_wait_for_a_lock_hinder_no_mover_and_exclude_each_other_afterwards() -> None:
+    disks = Disks.blank(2)
+    async with clients(3, 1, disks) as (first, second, mover):
+        fds = [await first.create("f")]
+        fds.append(await second.open("f"))
+        whole = Flock(LockType.WRITE)
+        await first.top.lk(first.call, fds[0], LockCommand.SET, whole)
+        other = first.call.owned_by(b"another0")
+        async with anyio.create_task_group() as group:
+
+            async def wait() -> None:
+                await second.top.lk(other, fds[1], LockCommand.WAIT, whole)
+
+            group.start_soon(wait)
+            with anyio.fail_after(20):
+                moved = await mover.top.drain(f"c{mover.holders('f')[0]}")
+                assert "locked" in moved.left[0].why
+            await first.top.lk(first.call, fds[0], LockCommand.SET, Flock(LockType.UNLOCK))
+        assert await error_of(first.top.lk(first.call, fds[0], LockCommand.SET, whole)) == errno.EAGAIN
+
+
+async def test_an_open_file_that_another_client_removes_after_its_move_shows_no_old_bytes() -> None:
+    disks = Disks.blank(2)
+    async with clients(2, 1, disks) as (program, mover):
+        fd = await program.create("f")
+        await program.top.writev(program.call, fd, b"old", 0)
+        await mover.top.drain(f"c{program.holders('f')[0]}")
+        await mover.write("f", b"new")
+        await mover.unlink("f")
+        assert await error_of(program.top.readv(program.call, fd, 10, 0)) == errno.ESTALE
+
+
+async def test_an_open_file_goes_on_after_its_program_has_removed_it() -> None:
+    async with unified(2) as bench:
+        fd = await bench.create("f")
+        await bench.top.drain("c0")
+        await bench.unlink("f")
+        await bench.top.writev(bench.call, fd, b"more", 0)
+        assert bytes((await bench.top.readv(bench.call, fd, 10, 0)).data) == b"more"
+
+
+# --- disks that are full or away -------------------------------------------------------------------------------------
+
+
+def leave_free(bench: Bench, number: int, pages: int) -> None:
+    brick = bench.gates[number].child
+    assert isinstance(brick, Memory)
+    brick.store.pages = brick.size_limit // PAGE - pages
+
+
+async def test_files_go_to_the_disk_that_has_room_and_stay_if_none_has() -> None:
+    async with unified(3) as bench:
+        await bench.write("big", b"x" * 5 * PAGE)
+        leave_free(bench, 1, 2)
+        leave_free(bench, 2, 8)
+        assert (await bench.top.drain("c0")).left == []
+        assert bench.holders("big") == [2]
+        await bench.top.undo_drain("c0")
+        leave_free(bench, 0, 2)
+        moved = await bench.top.drain("c2")
+        assert [(each.path, each.why) for each in moved.left] == [(b"/big", os.strerror(errno.ENOSPC))]
+        assert await bench.tree() == {"big": b"x" * 5 * PAGE}
+    assert breaches(bench.disks) == []
+
+
+async def test_a_disk_that_is_away_gets_nothing_and_one_that_is_drained_must_be_there() -> None:
+    async with unified(3) as bench:
+        for number in range(3):
+            await bench.write(f"{number}", b"x")
+        bench.gates[1].turn(False)
+        assert (await bench.top.drain("c0")).left == []
+        assert bench.holders("0") == [2]
+        assert await error_of(bench.top.drain("c1")) == errno.ENOTCONN
+        bench.gates[1].turn(True)
+        assert await bench.tree() == {"0": b"x", "1": b"x", "2": b"x"}
+
+
+async def test_a_drained_disk_gets_no_new_files_until_that_is_undone() -> None:
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        await bench.top.drain("c0")
+    async with unified(disks=disks) as bench:
+        for number in range(4):
+            await bench.write(f"{number}", b"")
+            assert bench.holders(f"{number}") == [1]
+        await bench.top.undo_drain("c0")
+        await bench.write("x", b"")
+        await bench.write("y", b"")
+        assert sorted(bench.holders("x") + bench.holders("y")) == [0, 1]
+
+
+# --- what the namespace and the disks disagree about -----------------------------------------------------------------
+
+
+async def test_files_without_labels_move_too() -> None:
+    """As the first release made them."""
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        wanted = await fill(bench)
+    for store in (disks.namespace, *disks.children):
+        for inode in store.inodes.values():
+            for key in [key for key in inode.xattrs if key.startswith("trusted.volgraph.")]:
+                del inode.xattrs[key]
+    async with unified(disks=disks) as bench:
+        assert (await bench.top.drain("c0")).left == []
+        assert await bench.tree() == wanted
+    assert breaches(disks) == []
+
+
+async def test_an_old_copy_that_a_person_has_put_on_the_drained_disk_never_counts() -> None:
+    async with unified(2) as bench:
+        await bench.write("f", b"right")
+        gfid = (await bench.find("f")).gfid
+        call = bench.call.with_xdata({"gfid-req": gfid})
+        fd = Fd()
+        await bench.gates[1].create(call, await bench.loc("f"), os.O_RDWR, 0o644, 0, fd)
+        await bench.gates[1].writev(call, Fd(gfid), b"wrong", 0)
+        moved = await bench.top.drain("c1")
+        assert moved.left == [Left(b"/f", "another disk has it, too: heal tells")]
+        assert await bench.read("f") == b"right"
+
+
+async def test_a_file_that_only_the_drained_disk_has_is_told() -> None:
+    async with unified(2) as bench:
+        await bench.mkdir("d")
+        call = bench.call.with_xdata({"gfid-req": bench.graph.seams.new_gfid()})
+        await bench.gates[0].mknod(call, await bench.loc("stray"), stat.S_IFREG | 0o644, 0, 0)
+        assert (await bench.top.drain("c0")).left == [Left(b"/stray", "only this disk has it: heal --adopt enters it")]
+
+
+# --- balance ---------------------------------------------------------------------------------------------------------
+
+
+async def test_balance_evens_out_how_full_the_disks_are() -> None:
+    disks = Disks.blank(1)
+    async with unified(disks=disks) as bench:
+        for number in range(20):
+            await bench.write(f"{number}", b"x" * PAGE)
+    disks.children.append(MemoryStore())
+    async with unified(disks=disks) as bench:
+        for gate in bench.gates:
+            assert isinstance(gate.child, Memory)
+            gate.child.size_limit = 40 * PAGE
+        assert (await bench.top.balance()).files in range(7, 12)
+        assert (await bench.top.balance()).files == 0
+        assert len(await bench.tree()) == 20
+    assert breaches(disks) == []
+
+
+async def test_balance_sends_files_to_the_disks_of_their_pattern() -> None:
+    disks = Disks.blank(2)
+    async with unified(disks=disks, scheduler="rr") as bench:
+        for name in ("a.jpg", "b.txt", "c.jpg", "d.txt", "e.txt", "f.jpg"):
+            await bench.write(name, b"")
+    async with unified(disks=disks, scheduler="switch", cases="*.jpg:c1") as bench:
+        assert (await bench.top.balance()).left == []
+        assert {name: bench.holders(name) for name in await bench.tree()} == {
+            name: [1 if name.endswith("jpg") else 0] for name in await bench.tree()
+        }

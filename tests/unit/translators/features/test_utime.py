@@ -1,0 +1,115 @@
+"""features/utime: changes bear this client's time, and nothing else does."""
+
+import os
+import stat
+from collections.abc import Mapping
+from inspect import signature
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.storage.bricks import MODES
+from volgraph.graph import FOPS, ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, NewAttributes, Seams, Translator
+from volgraph.graph.seams import Clock
+from volgraph.translators import Afr, Memory, Posix, Utime
+from volgraph.translators.storage.posix.times import KEY, Times
+
+pytestmark = pytest.mark.anyio
+
+NOW = 1_700_000_000_123_456_789
+SENT_BY_GLUSTERFS = {
+    **dict.fromkeys(("mkdir", "create", "mknod", "symlink"), 31),
+    **dict.fromkeys(("link", "rename", "unlink"), 25),
+    **dict.fromkeys(("writev", "truncate", "ftruncate"), 3),
+    **dict.fromkeys(("setattr", "fsetattr", "removexattr", "fremovexattr"), 1),
+}
+"""Recorded from its client."""
+MORE = {
+    **dict.fromkeys(("fallocate", "discard", "zerofill", "copy_file_range"), 3),
+    **dict.fromkeys(("setxattr", "fsetxattr"), 1),
+    "rmdir": 24,
+}
+"""Its client stamps these otherwise, or not at all. Its bricks take these stamps, and the times then move as on a local
+file system."""
+
+
+class Standing(Clock):
+    def time_ns(self) -> int:
+        return NOW
+
+
+class Heard(Translator):
+    """Notes the stamp of each fop, and answers nothing."""
+
+    def __init__(self) -> None:
+        super().__init__("heard", [Memory("brick")])
+        self.stamps: dict[str, tuple[int, int]] = {}
+
+    def relay(self, fop: Any, call: Call, *args: Any, **more: Any) -> Any:
+        self.stamps[fop.__name__] = (call.stamp_ns, call.stamp_flags)
+
+
+DECIDING = {"open": (ROOT_LOC, os.O_RDWR, Fd()), "setattr": (ROOT_LOC, NewAttributes(mode=0o700))}
+DECIDING["fsetattr"] = (Fd(), NewAttributes(mtime_ns=5))
+"""Arguments that matter here."""
+
+
+async def stamps_of_all(call: Call, given: Mapping[str, tuple[Any, ...]] = DECIDING, **options: Any) -> Any:
+    """The stamps that arrive below the node, by fop."""
+    heard = Heard()
+    async with Graph(Utime("times", [heard], **options), Seams(clock=Standing())) as graph:
+        for fop in FOPS:
+            count = len(signature(getattr(Translator, fop)).parameters) - 2  # without self and call
+            getattr(graph.top, fop)(call, *given.get(fop, (None,) * count))
+    assert set(heard.stamps) == set(FOPS)
+    return heard.stamps
+
+
+async def test_each_change_bears_the_time_of_this_client() -> None:
+    stamps = await stamps_of_all(Call())
+
+    assert {fop: flags for fop, (_, flags) in stamps.items() if flags} == {**SENT_BY_GLUSTERFS, **MORE}
+    assert {at for at, flags in stamps.values() if flags} == {NOW}
+    assert stamps["readv"] == stamps["open"] == stamps["lookup"] == (0, 0)
+
+
+async def test_reading_counts_only_with_noatime_off() -> None:
+    stamps = await stamps_of_all(Call(), noatime=False)
+
+    assert [stamps[fop][1] for fop in ("open", "opendir", "readv", "stat")] == [4, 4, 4, 0]
+
+
+@pytest.mark.parametrize("call", [Call(stamp_ns=7, stamp_flags=3), Call(pid=-6)])
+async def test_a_stamped_call_keeps_its_stamp_and_a_healer_sets_times_itself(call: Call) -> None:
+    stamps = await stamps_of_all(call)
+
+    assert set(stamps.values()) == {(call.stamp_ns, call.stamp_flags)}
+
+
+async def test_emptying_a_file_changes_its_contents() -> None:
+    emptying = {"open": (ROOT_LOC, os.O_RDWR | os.O_TRUNC, Fd()), "setattr": (ROOT_LOC, NewAttributes(size=0))}
+    stamps = await stamps_of_all(Call(), {**DECIDING, **emptying})
+
+    assert stamps["open"] == stamps["setattr"] == (NOW, 3)
+
+
+@pytest.mark.skipif("xattr" not in MODES, reason="NOT RUN: GlusterFS's brick format (needs root)")
+async def test_all_copies_of_a_mirror_have_the_same_times(tmp_path: Path) -> None:
+    bricks = []
+    for name in "ab":
+        (tmp_path / name).mkdir()
+        os.setxattr(tmp_path / name, KEY, Times(1, 1, 1).packed())  # as on a brick of GlusterFS
+        bricks.append(Posix(name, directory=tmp_path / name))
+    async with Graph(Utime("times", [Afr("mirror", bricks)])) as graph:
+        assert await graph.up(10)
+        gfid = Gfid(graph.seams.new_gfid())
+        call = Call(xdata={"gfid-req": gfid})
+        await graph.top.mknod(call, Loc(parent=ROOT_GFID, name=b"f"), stat.S_IFREG | 0o644, 0, 0)
+        await graph.top.truncate(Call(), Loc(gfid), 5)
+
+    one, two = (os.getxattr(tmp_path / name / "f", KEY) for name in "ab")
+    times = Times.unpacked(one)
+    assert one == two
+    assert times is not None
+    assert times.mtime_ns > times.atime_ns > 0

@@ -1,0 +1,212 @@
+"""Which clients may attach to a served volume, and which calls are answered before. In virtual time."""
+
+import errno
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+
+from tests.support.protocol.simulated import (
+    CALL,
+    PORT,
+    RawPeer,
+    World,
+    both_backends,
+    client_of,
+    fails,
+    in_a_world,
+)
+from volgraph.graph import (
+    ROOT_LOC,
+    Graph,
+)
+from volgraph.testing.time.seams import simulated
+from volgraph.translators import Memory, Server
+from volgraph.translators.protocol import server as server_module
+from volgraph.translators.protocol.attach import fetch_spec
+from volgraph.translators.protocol.session import HANDSHAKE_SECONDS, RECORD_SECONDS
+from volgraph.translators.protocol.wire import dicts, handshake, rpc
+from volgraph.translators.protocol.wire.procedures import BY_FOP
+from volgraph.translators.protocol.wire.records import mark
+from volgraph.translators.protocol.wire.rpc import Accept
+
+pytestmark = both_backends
+
+
+# --- attaching -------------------------------------------------------------------------------------------------------
+
+
+def test_a_volume_without_rules_admits_no_client(backend: str) -> None:
+    async def test(world: World) -> None:
+        peer = await RawPeer(world.network).connect()
+        op_ret, op_errno, said = await peer.attach()
+        assert (op_ret, op_errno) == (-1, errno.EACCES)
+        assert "auth.addr.brick.allow" in (dicts.old_text(said, "ERROR") or "")
+
+    in_a_world(test, backend, auth={})
+
+
+def test_a_client_that_is_not_admitted_gets_the_reason(backend: str) -> None:
+    async def test(world: World) -> None:
+        peer = await RawPeer(world.network).connect()
+        assert (await peer.attach(volume=""))[:2] == (-1, errno.EINVAL)
+        assert (await peer.attach(volume="none"))[:2] == (-1, errno.ENOENT)
+        assert (await peer.attach(volume="served"))[:2] == (-1, errno.ENOENT)  # the server itself is no volume
+        assert (await peer.attach(process_uuid=""))[:2] == (-1, errno.EINVAL)
+        assert (await peer.attach(fops_version="400"))[:2] == (-1, errno.EINVAL)
+        op_ret, _, said = await peer.attach()
+        assert op_ret == 0
+        assert {key: dicts.old_text(said, key) for key in ("ERROR", "child_up")} == {
+            "ERROR": "Success",
+            "child_up": "1",
+        }
+        assert (await peer.attach())[:2] == (-1, errno.EBUSY)
+
+    in_a_world(test, backend)
+
+
+def test_a_login_admits_a_client_whose_address_is_not_listed(backend: str) -> None:
+    async def test(world: World) -> None:
+        peer = await RawPeer(world.network).connect()
+        assert (await peer.attach())[1] == errno.EACCES
+        assert (await peer.attach(username="u", password="wrong"))[1] == errno.EACCES
+        assert (await peer.attach(username="other", password="secret"))[1] == errno.EACCES
+        assert (await peer.attach(username="u", password="secret"))[0] == 0
+
+    in_a_world(test, backend, auth={}, auth_login={"brick": "u,v"}, auth_password={"u": "secret"})
+
+
+def test_before_a_client_has_attached_only_its_handshake_is_answered(backend: str) -> None:
+    async def test(world: World) -> None:
+        peer = await RawPeer(world.network).connect()
+        body = BY_FOP["stat"].encode_request([ROOT_LOC], lambda fd: -2, None)
+        assert await peer.call(rpc.FOPS_PROGRAM, 400, 1, body) == (Accept.GARBAGE_ARGUMENTS, b"")
+        assert await peer.call(rpc.DUMP_PROGRAM, 1, handshake.PING, b"") == (Accept.SUCCESS, handshake.PONG)
+        assert await peer.call(4711, 1, 1, b"") == (Accept.PROGRAM_UNKNOWN, b"")
+        assert (await peer.call(rpc.FOPS_PROGRAM, 330, 1, body))[0] == Accept.VERSION_UNKNOWN
+        assert await peer.call(rpc.HANDSHAKE_PROGRAM, 2, 77, b"") == (Accept.PROCEDURE_UNKNOWN, b"")
+        assert await peer.call(rpc.HANDSHAKE_PROGRAM, 2, 1, b"\0\0\0\7") == (Accept.GARBAGE_ARGUMENTS, b"")
+        peer.send(mark(1 << 20).to_bytes(4, "big"))  # longer than any handshake
+        await peer.ended()
+
+    in_a_world(test, backend)
+
+
+def test_a_client_that_does_not_attach_is_dropped(backend: str) -> None:
+    async def test(world: World) -> None:
+        peer = await RawPeer(world.network).connect()
+        await peer.ended()
+
+    assert HANDSHAKE_SECONDS <= in_a_world(test, backend) < HANDSHAKE_SECONDS + 6
+
+
+def test_a_client_that_does_not_finish_a_record_is_dropped(backend: str) -> None:
+    async def test(world: World) -> None:
+        peer = await RawPeer(world.network).connect()
+        await peer.attach()
+        peer.send(b"\x80\0\0\x64abc")
+        await peer.ended()
+
+    assert RECORD_SECONDS <= in_a_world(test, backend) < RECORD_SECONDS + 6
+
+
+def test_more_clients_than_there_is_room_for_are_turned_away(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server_module, "CLIENTS_MAX", 2)
+    monkeypatch.setattr(server_module, "CONNECTIONS_MAX", 3)
+
+    async def test(world: World) -> None:
+        peers = [await RawPeer(world.network, f"host{number}").connect() for number in range(4)]
+        await peers[3].ended()
+        assert (await peers[0].attach())[0] == (await peers[1].attach())[0] == 0
+        op_ret, op_errno, said = await peers[2].attach()
+        assert (op_ret, op_errno) == (-1, errno.EUSERS)
+        assert "2 clients are attached already" in (dicts.old_text(said, "ERROR") or "")
+        peers[1].close()
+        await anyio.sleep(1)
+        assert (await peers[2].attach())[0] == 0
+
+    in_a_world(test, backend)
+
+
+# --- the spec --------------------------------------------------------------------------------------------------------
+
+
+def test_a_spec_is_handed_out_under_its_key(backend: str, tmp_path: Path) -> None:
+    common, special = tmp_path / "common.vol", tmp_path / "special.vol"
+    common.write_text("volume common\n")
+    special.write_text("volume special\n")
+
+    async def test(world: World) -> None:
+        network = world.network.at("client")
+        assert (await fetch_spec(network, "server", "anything", PORT)).text == "volume common\n"
+        assert (await fetch_spec(network, "server", "special", PORT)).text == "volume special\n"
+        async with world.client() as graph:
+            assert await graph.up(10)
+            assert (await client_of(graph).getspec(CALL, "special")).text == "volume special\n"
+        special.unlink()
+        with fails(errno.ENOENT):
+            await fetch_spec(network, "server", "special", PORT)
+
+    in_a_world(test, backend, volume_filename=str(common), volume_filenames={"special": str(special)})
+
+
+def client_spec(directory: Path, password: str, volume: str = "brick") -> Path:
+    path = directory / "client.vol"
+    path.write_text(
+        "volume c\n type protocol/client\n option remote-host server\n"
+        f" option remote-subvolume {volume}\n option username anna\n option password {password}\nend-volume\n"
+    )
+    return path
+
+
+@pytest.mark.parametrize("rules", [{"auth_reject": {"brick": "stranger"}}, {"auth": {"brick": "*,!stranger"}}])
+@pytest.mark.parametrize(
+    ("password", "volume", "withheld"),
+    [
+        ("hunter2", "brick", True),
+        ("hunter2", "elsewhere", True),
+        ('"hunter2', "brick", True),  # does not parse
+        ("${password}", "brick", False),
+    ],
+)
+def test_a_rejected_address_gets_no_spec_with_a_password(
+    backend: str, tmp_path: Path, rules: dict[str, Any], password: str, volume: str, withheld: bool
+) -> None:
+    path = client_spec(tmp_path, password, volume)
+
+    async def test(world: World) -> None:
+        assert password in (await fetch_spec(world.network.at("client"), "server", "any", PORT)).text
+        with fails(errno.EACCES) if withheld else nullcontext():
+            await fetch_spec(world.network.at("stranger"), "server", "any", PORT)
+
+    in_a_world(test, backend, volume_filename=str(path), **rules)
+    warnings = Server("s", (Memory("brick"),), volume_filenames={"id": str(path)}, **rules).warnings()
+    assert any(each.startswith("SECURITY: volume-filename client.vol") for each in warnings) is withheld
+
+
+def test_a_rule_for_another_volume_does_not_withhold_a_spec(backend: str, tmp_path: Path) -> None:
+    path = client_spec(tmp_path, "hunter2", "own")
+    server = Server("s", (Memory("own"), Memory("other")), auth_reject={"other": "10.*"}, volume_filename=str(path))
+
+    assert "hunter2" in server.spec("any", "10.0.0.1:49152")
+
+
+def test_a_server_without_a_spec_answers_enoent(backend: str) -> None:
+    async def test(world: World) -> None:
+        with fails(errno.ENOENT):
+            await fetch_spec(world.network.at("client"), "server", "volume", PORT)
+
+    in_a_world(test, backend)
+
+
+def test_a_port_that_is_taken_fails_the_whole_graph_and_names_the_address(backend: str) -> None:
+    async def test(world: World) -> None:
+        other = Server("other", [Memory("b")], listen_port=PORT, auth={})
+        with fails(errno.EADDRINUSE) as caught:
+            async with Graph(other, simulated(1, "server", world.network)):
+                pass
+        assert any(f":{PORT}" in note for note in caught.value.__notes__)
+
+    in_a_world(test, backend)

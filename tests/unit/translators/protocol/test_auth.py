@@ -1,0 +1,185 @@
+"""The rules for addresses and logins of clients."""
+
+import socket
+from pathlib import Path
+
+import anyio
+import pytest
+
+from volgraph.command import main
+from volgraph.graph import Graph, State
+from volgraph.graph.sockets import Sockets
+from volgraph.translators import Client, Memory, Server
+from volgraph.translators.protocol import server as server_module
+from volgraph.translators.protocol.auth import Rules, listed, matches
+
+PEER = "192.168.1.7:49152"
+
+
+def rules(**given: object) -> Rules:
+    return Rules(**{"allow": {}, "reject": {}, "logins": {}, "passwords": {}, **given})  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("patterns", "accepted"),
+    [
+        ("*", True),
+        ("192.168.1.*", True),
+        ("192.168.1.7", True),
+        ("192.168.1.0/24", True),
+        ("10.0.0.0/8", False),
+        ("10.*,192.168.*", True),
+        ("192.168.*,!192.168.1.7", False),
+        ("!192.168.1.7", False),
+        ("not/anetwork", False),
+        ("", False),
+    ],
+)
+def test_an_address_matches_patterns_and_networks(patterns: str, accepted: bool) -> None:
+    assert matches("192.168.1.7", listed(patterns)) is accepted
+
+
+def test_ipv6_addresses_are_matched_too() -> None:
+    assert matches("fe80::1", listed("fe80::/10"))
+    assert rules(allow={"v": "::1"}).refusal("v", "::1:49152", None, None) is None
+
+
+@pytest.mark.parametrize(
+    ("given", "username", "password", "said"),
+    [
+        ({}, None, None, "neither"),
+        ({"allow": {"v": "192.168.*"}}, None, None, None),
+        ({"allow": {"v": ("192.168.*",)}}, None, None, None),
+        ({"allow": {"w": "*"}}, None, None, "neither"),
+        ({"allow": {"v": "10.*"}}, None, None, "neither the address nor the login"),
+        ({"allow": {"v": "*"}, "reject": {"v": "192.168.1.7"}}, None, None, "reject"),
+        ({"allow": {"v": "*"}, "insecure_ports": False}, None, None, "privileged"),
+        ({"logins": {"v": "u"}, "passwords": {"u": "p"}}, "u", "p", None),
+        ({"logins": {"v": "u"}, "passwords": {"u": "p"}}, "u", "q", "wrong password"),
+        ({"logins": {"v": "u"}, "passwords": {"u": "p"}}, "u", None, "wrong password"),
+        ({"logins": {"v": "u"}}, "u", "", "wrong password"),
+        ({"logins": {"v": "u"}, "passwords": {"w": "p"}}, "w", "p", "neither"),
+        ({"allow": {"v": "*"}, "logins": {"v": "u"}, "passwords": {"u": "p"}}, "u", "q", "wrong password"),
+        ({"logins": {"v": "u"}, "passwords": {"u": "pä"}}, "u", "pä", None),
+    ],
+)
+def test_a_client_needs_one_acceptance_and_no_refusal(
+    given: dict[str, object], username: str | None, password: str | None, said: str | None
+) -> None:
+    refusal = rules(**given).refusal("v", PEER, username, password)
+
+    assert refusal is None if said is None else said in (refusal or "")
+
+
+@pytest.mark.parametrize(
+    ("address", "pattern"), [("::1", "0:0:0:0:0:0:0:1"), ("fe80::1", "FE80::1"), ("::ffff:10.0.0.1", "10.0.0.0/8")]
+)
+def test_any_notation_of_an_address_matches(address: str, pattern: str) -> None:
+    assert matches(address, [pattern])
+
+
+# --- rules that cannot take effect -----------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def resolver(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replace DNS: `laptop` is the loopback address, and no other name exists."""
+
+    def getaddrinfo(host: str, port: int | None, *args: object, **kwargs: object) -> list[tuple[object, ...]]:
+        if host not in ("laptop", "127.0.0.1"):
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", ("127.0.0.1", port or 0))]
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+
+
+def check_warnings(tmp_path: Path, capsys: pytest.CaptureFixture[str], *options: str) -> str:
+    lines = "".join(f"  option {option}\n" for option in options)
+    (tmp_path / "s.vol").write_text(
+        "volume disk\n  type storage/memory\nend-volume\n"
+        "volume brick\n  type performance/io-threads\n  subvolumes disk\nend-volume\n"
+        f"volume s\n  type protocol/server\n{lines}  subvolumes brick\nend-volume\n"
+    )
+    assert main(["check", str(tmp_path / "s.vol")]) == 0
+    return "\n".join(line for line in capsys.readouterr().err.splitlines() if "io-threads" not in line)
+
+
+@pytest.mark.usefixtures("resolver")
+@pytest.mark.parametrize(
+    ("rule", "reason"),
+    [
+        ("auth.addr.brik.reject 127.0.0.1", "there is no volume 'brik'"),
+        ("auth.addr.disk.reject 127.0.0.1", "clients attach to brick, not to disk"),
+        ("auth.addr.brick.reject !127.0.0.1", "it lists no address to reject"),
+        ("auth.addr.brick.reject 127.0.0.0/33", "it is not a valid network"),
+        ('auth.addr.brick.reject "192.0.2.1 127.0.0.1"', "separate addresses with commas"),
+        ("auth.addr.brick.reject 127.0.0.256", "it is not an address"),
+        ("auth.addr.brick.reject 127.0.0", "it is not an address"),
+        ("auth.addr.brick.reject 127.0.0.1-9", "it is not an address"),
+        ("auth.addr.brick.reject 127.0.0.1:24007", "it is not an address"),
+        ("auth.addr.brick.reject *.example.com", "wildcards match only numeric addresses"),
+        ("auth.addr.brick.reject 192.300.*", "wildcards match only numeric addresses"),
+        ("auth.addr.brick.reject [::1]", "wildcards match only numeric addresses"),
+        ("auth.addr.brick.reject nowhere", "the host name cannot be resolved"),
+        ("auth.addr.disk.allow *,!10.0.0/8", "it is not a valid network"),
+        ("auth.login.brik.ssl-allow anna", "there is no volume 'brik'"),
+        ("auth.login.brick.ssl-allow anna", "transport.socket.ssl-enabled is off"),
+    ],
+)
+def test_check_warns_of_a_rule_without_effect(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], rule: str, reason: str
+) -> None:
+    (warning,) = check_warnings(tmp_path, capsys, "auth.addr.brick.allow 127.*", rule).splitlines()
+
+    assert "warning: volume s: SECURITY: " in warning
+    assert f"{rule.split()[0]} has no effect: {reason}" in warning
+
+
+@pytest.mark.usefixtures("resolver")
+def test_check_accepts_rules_that_work(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    reject = "auth.addr.brick.reject laptop,unix,::1,fe80:*,10.*,10.0.?.[1-5],10.0.0.0/255.0.0.0,!10.0.0.1"
+    assert check_warnings(tmp_path, capsys, "auth.addr.brick.allow *", reject) == ""
+
+
+def test_check_warns_of_a_rule_that_its_alias_overrides(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    given = ("auth.addr.brick.allow *", "auth.ip.brick.reject 10.*", "auth.addr.brick.reject 11.*")
+    assert "'auth.ip.brick.reject' has no effect" in check_warnings(tmp_path, capsys, *given)
+
+
+def test_ssl_allow_alone_admits_clients(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    warnings = check_warnings(tmp_path, capsys, "transport.socket.ssl-enabled on", "auth.login.brick.ssl-allow anna")
+    assert "no client may attach" not in warnings
+    assert "SECURITY" not in warnings
+
+
+@pytest.mark.anyio
+@pytest.mark.both_loops
+@pytest.mark.usefixtures("resolver")
+@pytest.mark.parametrize(
+    ("allow", "reject", "admitted"),
+    [("*", "laptop", False), ("*,!laptop", "10.*", False), ("laptop", "10.*", True), ("*", "nowhere", True)],
+)
+async def test_host_names_are_resolved_at_startup(
+    allow: str, reject: str, admitted: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    server = Server("s", (Memory("brick"),), listen_port=0, auth={"brick": allow}, auth_reject={"brick": reject})
+    async with Graph(server):
+        client = Client("c", remote_host="127.0.0.1", remote_port=server.port, remote_subvolume="brick")
+        async with Graph(client) as graph:
+            with anyio.fail_after(60):
+                while client.state is State.UNKNOWN:
+                    await graph.next_change()
+            assert (client.state is State.UP) is admitted
+            assert ("Authentication failed" in client.down_reason) is not admitted
+    assert ("SECURITY: 'nowhere' in auth.addr.brick.reject" in caplog.text) is (reject == "nowhere")
+
+
+@pytest.mark.anyio
+@pytest.mark.both_loops
+async def test_a_resolver_that_hangs_does_not_block_startup(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(Sockets, "resolve", lambda self, host: anyio.sleep_forever())
+    monkeypatch.setattr(server_module, "RESOLVE_SECONDS", 0.01)
+    async with Graph(Server("s", (Memory("brick"),), listen_port=0, auth_reject={"brick": "laptop"})):
+        assert "the host name cannot be resolved" in caplog.text

@@ -1,0 +1,312 @@
+"""Servers tell what stands at several paths in one message, where nothing is unusual. In virtual time, and on real
+bricks."""
+
+import errno
+import os
+import random
+from contextlib import nullcontext
+from functools import partial
+
+import anyio
+import pytest
+
+import volgraph
+from tests.support.protocol.path_hints import OTHER, A, B, make, record_messages, served, way, with_files
+from tests.support.protocol.simulated import CALL, RawPeer, both_backends, fails, in_a_world
+from volgraph import testing
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Graph, Loc, ProtocolError, Translator, XattropKind
+from volgraph.graph.glances import NAMES_MAX, NO_OBJECT, PATH_BYTES_MAX, PATHS_MAX
+from volgraph.translators import Afr, Client, Memory, Posix, Server
+from volgraph.translators.protocol.wire import dicts, rpc
+from volgraph.translators.protocol.wire.glances import GLANCES, encode_paths, read_seen
+from volgraph.translators.protocol.wire.rpc import Accept
+from volgraph.translators.protocol.wire.xdr import Reader, opaque
+
+MARK = "trusted.afr.b"
+ASKING = Call(xdata={MARK: 12, "trusted.afr.dirty": 12})
+
+
+# --- a volume over two servers ---------------------------------------------------------------------------------------
+
+
+@both_backends
+def test_a_path_costs_one_message_to_each_copy(backend, monkeypatch):
+    async def main():
+        async with served(testing.SimNetwork(1), "client") as [vol]:
+            await with_files(vol, 4)
+            sent = record_messages(monkeypatch)
+            assert (await vol.stat("/d/e/3")).st_size == 3
+            assert not await vol.exists("/d/e/free")
+            assert sent == [1, 1, 1, 1]
+
+    testing.run(main, 1, backend)
+
+
+@both_backends
+def test_a_rename_to_a_free_name_costs_two_messages_to_each_copy(backend, monkeypatch):
+    async def main():
+        async with served(testing.SimNetwork(1), "client") as [vol]:
+            await with_files(vol, 4)
+            await vol.rename("/d/e/1", "/d/e/one")
+            sent = record_messages(monkeypatch)
+            await vol.rename("/d/e/2", "/d/e/two")
+            assert sent == [2, 2, "rename", "rename"]
+
+    testing.run(main, 1, backend)
+
+
+@pytest.mark.parametrize("is_directory", [False, True])
+def test_another_client_takes_the_new_name_of_a_rename_after_it_was_seen_free(is_directory):
+    async def main():
+        async with served(testing.SimNetwork(1), "one", "two") as [vol, other]:
+            await with_files(vol, 4)
+            old, new = await vol._paths.to_move("/d/e/3", "/d/e/new")
+            await (other.mkdir("/d/e/new") if is_directory else other.write_bytes("/d/e/new", b"other"))
+            with pytest.raises(IsADirectoryError) if is_directory else nullcontext():
+                await vol.graph.top.rename(CALL, old.loc, new.loc)
+            assert await other.read_bytes("/d/e/3" if is_directory else "/d/e/new") == bytes(3)
+            await anyio.sleep(3)
+            assert (await vol.pending()).clean
+
+    testing.run(main, 1)
+
+
+@both_backends
+def test_callers_at_the_same_time_share_messages_and_each_gets_its_own_answer(backend, monkeypatch):
+    async def main():
+        async with served(testing.SimNetwork(1), "client") as [vol]:
+            await with_files(vol, 100)
+            sent, sizes = record_messages(monkeypatch), {}
+
+            async def look(number):
+                sizes[number] = (await vol.stat(f"/d/e/{number}")).st_size
+
+            async with anyio.create_task_group() as group:
+                for number in range(100):
+                    group.start_soon(look, number)
+            assert sizes == {number: number for number in range(100)}
+            assert (sum(sent), max(sent)) == (200, PATHS_MAX)
+            assert len(sent) < 20
+
+    testing.run(main, 1, backend)
+
+
+@both_backends
+@pytest.mark.parametrize("seed", range(6))
+def test_a_caller_that_is_cancelled_leaves_no_other_one_without_its_answer(seed, backend):
+    async def main():
+        rng, sizes = random.Random(seed), {}
+        async with served(testing.SimNetwork(seed), "client") as [vol]:
+            await with_files(vol, 12)
+
+            async def look(number):
+                with anyio.move_on_after(rng.choice((0, 0.0001)) if number % 2 == seed % 2 else 100):
+                    sizes[number] = (await vol.stat(f"/d/e/{number}")).st_size
+
+            async with anyio.create_task_group() as group:
+                for number in range(12):
+                    group.start_soon(look, number)
+            assert all(sizes[number] == number for number in range(1 - seed % 2, 12, 2))
+            assert (await vol.stat("/d/e/5")).st_size == 5
+
+    testing.run(main, seed, backend)
+
+
+@pytest.mark.parametrize("behind", "ab")
+@pytest.mark.parametrize("change", ["written", "removed", "made", "replaced", "moved folder"])
+def test_a_copy_that_has_missed_a_change_of_another_client_is_not_read(change, behind):
+    """The reader has both copies, and believes that both are good. A write leaves the size as it was."""
+
+    async def main():
+        network = testing.SimNetwork(1)
+        async with served(network, "reader", "writer") as [reader, writer]:
+            await reader.mkdir("/d")
+            if change != "made":
+                await reader.write_bytes("/d/x", b"old")
+                assert await reader.read_bytes("/d/x") == b"old"
+            await anyio.sleep(10)
+            network.partition("writer", behind)
+            await anyio.sleep(30)
+            if change == "written":
+                async with writer.open("/d/x", "r+b") as file:
+                    await file.write(b"new")
+            elif change == "moved folder":
+                await writer.rename("/d", "/moved")
+                await writer.mkdir("/d")
+            else:
+                if change != "made":
+                    await writer.unlink("/d/x")
+                if change != "removed":
+                    await writer.write_bytes("/d/x", b"new")
+            if change in ("removed", "moved folder"):
+                assert not await reader.exists("/d/x")
+            else:
+                assert await reader.read_bytes("/d/x") == b"new"
+
+    testing.run(main, seed=1)
+
+
+def test_symlinks_and_paths_beyond_the_limits_are_looked_up():
+    async def main():
+        async with served(testing.SimNetwork(1), "client") as [vol]:
+            deep, long = "/d" * NAMES_MAX, ("/" + "n" * 255) * (PATH_BYTES_MAX // 255)
+            for folder in (deep, long):
+                await vol.makedirs(folder)
+                await vol.write_bytes(f"{folder}/x", b"four")
+                assert (await vol.stat(f"{folder}/x")).st_size == 4
+            await vol.symlink(f"{deep}/x", "/link")
+            assert (await vol.stat("/link")).st_size == 4
+            assert (await vol.lstat("/link")).st_size == len(f"{deep}/x")
+            with fails(errno.ENAMETOOLONG):
+                await vol.stat("/" + "n" * 256)
+
+    testing.run(main, seed=1)
+
+
+def test_a_translator_with_a_lookup_of_its_own_sees_each_one():
+    class Hiding(Translator):
+        async def lookup(self, call, loc):
+            if loc.name == b"secret":
+                raise FileNotFoundError(errno.ENOENT, "hidden")
+            return await self.child.lookup(call, loc)
+
+    class Plain(Translator):
+        pass
+
+    async def main(layer, at_server):
+        network, brick = testing.SimNetwork(1), Memory("brick")
+        volume = layer("volume", [brick]) if at_server else brick
+        server = Server("server", [volume], listen_port=1, auth={volume.name: "*"})
+        client = Client("client", remote_host="server", remote_port=1, remote_subvolume=volume.name)
+        top = client if at_server else layer("top", [client])
+        async with (
+            Graph(server, testing.simulated(1, "server", network)),
+            volgraph.open(top, seams=testing.simulated(1, "client", network), wait=100) as vol,
+        ):
+            await make(brick, way((A, b"secret")))
+            return top.takes_glances, await vol.exists("/secret")
+
+    for at_server in (True, False):
+        assert testing.run(partial(main, Hiding, at_server), seed=1).value == (False, False)
+        assert testing.run(partial(main, Plain, at_server), seed=1).value == (True, True)
+
+
+# --- one brick -------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture(params=["memory", "xattr", "sidecar"])
+async def brick(request, tmp_path):
+    """With the folder `a/b`, and the file `f` in it."""
+    tmp_path.chmod(0o755)
+    kind = {"metadata": "sidecar"} if request.param == "sidecar" else {}
+    node = Memory("brick") if request.param == "memory" else Posix("brick", directory=str(tmp_path), **kind)
+    async with Graph(node):
+        await make(node, way((A, b"a"), (B, b"b")))
+        await node.mknod(CALL.with_xdata({"gfid-req": OTHER}), Loc(parent=B, name=b"f"), 0o100644, 0, 0)
+        yield node
+
+
+async def told(brick, call, *paths):
+    seen = await brick.glances(call, paths)
+    return [each if each is None else "free" if each is NO_OBJECT else each.gfid for each in seen]
+
+
+@pytest.mark.anyio
+@pytest.mark.both_loops
+async def test_a_brick_answers_only_where_the_directory_stands_at_the_path(brick):
+    good = (B, b"a/b/f"), (A, b"a/b"), (ROOT_GFID, b"a"), (B, b"a/b/free")
+    assert await told(brick, ASKING, *good) == [OTHER, B, A, "free"]
+    wrong = (A, b"a/b/f"), (B, b"f"), (ROOT_GFID, b"a/b/f"), (NULL_GFID, b"a/b/f"), (OTHER, b"a/b/f/g"), (B, b"c/b/f")
+    assert await told(brick, ASKING, *wrong) == [None] * len(wrong)
+
+    await brick.rename(CALL, Loc(parent=ROOT_GFID, name=b"a"), Loc(parent=ROOT_GFID, name=b"c"))
+    await brick.symlink(CALL.with_xdata({"gfid-req": bytes([9] * 16)}), b"c", Loc(parent=ROOT_GFID, name=b"a"), 0)
+    assert await told(brick, ASKING, (B, b"a/b/f"), (B, b"c/b/f"), (B, b"a/b/free")) == [None, OTHER, None]
+
+
+@pytest.mark.anyio
+@pytest.mark.both_loops
+async def test_a_brick_does_not_tell_an_object_that_bears_a_mark(brick):
+    paths = (B, b"a/b/f"), (A, b"a/b")
+    for change, expected in ((1, [None, None]), (-1, [OTHER, B])):
+        for gfid in (OTHER, B):
+            count = change.to_bytes(4, "big", signed=True) + bytes(8)
+            await brick.xattrop(CALL, Loc(gfid), XattropKind.ADD_ARRAY, {MARK: count})
+        assert await told(brick, ASKING, *paths) == expected
+        assert await told(brick, Call(), *paths) == [OTHER, B]
+
+
+@pytest.mark.anyio
+@pytest.mark.both_loops
+async def test_a_user_is_told_nothing_behind_a_closed_directory_or_of_the_bricks_own(tmp_path):
+    tmp_path.chmod(0o755)
+    async with Graph(Posix("brick", directory=str(tmp_path))) as graph:
+        brick, user = graph.top, Call(uid=4711, gid=4711)
+        await make(brick, way((A, b"a"), (B, b"b"), (OTHER, b"c")))
+        assert await told(brick, user, (B, b"a/b/c"), (ROOT_GFID, b".glusterfs")) == [OTHER, None]
+        assert await told(brick, Call(), (ROOT_GFID, b".glusterfs"), (A, b".glusterfs/00")) == [None, None]
+        tmp_path.joinpath("a").chmod(0o700 if os.geteuid() == 0 else 0o600)
+        assert await told(brick, user, (B, b"a/b/c"), (B, b"a/b/free")) == [None, None]
+        tmp_path.joinpath("a").chmod(0o755)
+
+
+@pytest.mark.anyio
+@pytest.mark.both_loops
+async def test_a_file_that_a_person_has_replaced_on_one_disk_is_not_told(tmp_path):
+    for name in "ab":
+        tmp_path.joinpath(name).mkdir()
+    mirror = Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in "ab"], self_heal_daemon=False)
+    async with volgraph.open(mirror) as vol:
+        for name in ("same", "longer", "anew", "gone"):
+            await vol.write_bytes(f"/{name}", b"old")
+        (tmp_path / "b/longer").write_bytes(b"edited")
+        (tmp_path / "b/new").write_bytes(b"new")
+        (tmp_path / "b/new").rename(tmp_path / "b/anew")
+        (tmp_path / "b/gone").unlink()
+        same, *others = await mirror.glances(Call(), [(ROOT_GFID, n) for n in (b"same", b"longer", b"anew", b"gone")])
+        assert (same.size, others) == (3, [None] * 3)
+
+
+# --- the message -----------------------------------------------------------------------------------------------------
+
+
+def request(parents, paths):
+    return dicts.NULL_DICT + opaque(parents) + opaque(paths)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"",
+        request(b"", b""),
+        request(ROOT_GFID, b""),
+        request(ROOT_GFID, b"a\0b"),
+        request(ROOT_GFID * 2, b"a"),
+        request(ROOT_GFID, b"/etc"),
+        request(ROOT_GFID, b"a/"),
+        request(ROOT_GFID, b"a//b"),
+        request(ROOT_GFID, b".."),
+        request(ROOT_GFID * 2, b"a\0a/../b"),
+        request(ROOT_GFID, b"a/./b"),
+        request(ROOT_GFID, b"a/" * NAMES_MAX + b"a"),
+        request(ROOT_GFID, b"a" * (PATH_BYTES_MAX + 1)),
+        encode_paths(None, [(ROOT_GFID, b"a")] * (PATHS_MAX + 1)),
+        request(ROOT_GFID, b"a") + b"more",
+    ],
+    ids=lambda body: f"{body[12:][-12:]!r} of {len(body)}",
+)
+def test_a_message_that_cannot_be_read_is_refused(body):
+    async def test(world):
+        peer = await RawPeer(world.network).connect()
+        await peer.attach()
+        assert await peer.call(rpc.FOPS_PROGRAM, 400, GLANCES, body) == (Accept.GARBAGE_ARGUMENTS, b"")
+        status, answer = await peer.call(rpc.FOPS_PROGRAM, 400, GLANCES, request(ROOT_GFID, b"..."))
+        assert (status, read_seen(1, Reader(answer))) == (Accept.SUCCESS, [NO_OBJECT])
+
+    in_a_world(test, "asyncio")
+
+
+@pytest.mark.parametrize("size", [0, 147, 149, 296])
+def test_a_reply_with_another_number_of_answers_is_refused(size):
+    with pytest.raises(ProtocolError):
+        read_seen(1, Reader(bytes(size)))

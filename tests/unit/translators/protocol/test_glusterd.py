@@ -1,0 +1,695 @@
+"""What a client asks of glusterd: the spec of a volume by its name, and the ports of its bricks."""
+
+import errno
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import pairwise
+from pathlib import Path
+
+import anyio
+import attrs
+import pytest
+
+import volgraph
+from tests.support.protocol.authority import Authority
+from tests.support.protocol.simulated import both_backends
+from volgraph.attaching.description import described, difference
+from volgraph.fetching import fetched
+from volgraph.graph import Buffer, Call, Graph, Loc, Seams, State, XattropKind, link
+from volgraph.graph.network import Connection
+from volgraph.health import health_of
+from volgraph.keeping.states import tell_states
+from volgraph.opening import Opened
+from volgraph.shell_words import SpecWords
+from volgraph.testing.time.loop import run
+from volgraph.testing.time.network import SimNetwork
+from volgraph.testing.time.seams import simulated
+from volgraph.translators import Afr, Client, Memory, ReadOnly, Server
+from volgraph.translators.cluster.afr.changelog import Kind
+from volgraph.translators.protocol.spec_watch import bricks_of
+from volgraph.translators.protocol.wire import dicts, handshake, rpc
+from volgraph.translators.protocol.wire.handshake import Program
+from volgraph.translators.protocol.wire.records import Records
+from volgraph.translators.protocol.wire.xdr import Reader, opaque
+from volgraph.volspec import parse
+
+pytestmark = both_backends
+
+PROGRAMS = (
+    Program("GF-DUMP", rpc.DUMP_PROGRAM, 1),
+    Program("GlusterD svc cli read-only", rpc.GLUSTERD_PROGRAM, 2),
+    Program("Gluster Portmap", rpc.PORTMAP_PROGRAM, 1),
+    Program("Gluster Handshake", rpc.HANDSHAKE_PROGRAM, 2),
+)
+THREE_VOLUMES = bytes.fromhex(
+    "00000000000000000000000000000055000000040000000500000002636f756e740033000000000700000007766f6c756d6532007068"
+    "6f746f73000000000700000004766f6c756d6531006f7074000000000700000006766f6c756d653000657665727900000000"
+)
+"""Recorded from glusterd 10.3."""
+NO_VOLUME = bytes(12) + opaque(dicts.encode_old({"count": 0}))
+LIST_CALL = bytes.fromhex("0012e5bf0000000200000021")
+
+
+@attrs.define(eq=False)
+class Glusterd:
+    """It knows `photos`, of which no brick runs. As the real one, it hands out nothing to a client that does not say
+    which versions it understands."""
+
+    connection: Connection
+    volumes: bytes
+    denies: bool
+    specs: dict[bytes, str]
+    brick_port: int = 0
+    _records: Records = attrs.field(factory=Records)
+
+    def received(self, data: Buffer) -> None:
+        for record in self._records.feed(data):
+            reader = Reader(record)
+            header = rpc.parse_call(reader)
+            if self.denies:
+                self.connection.send((rpc.denied(header.xid),))
+                continue
+            answer = self._answer(header, reader, bytes(record))
+            self.connection.send((rpc.reply(header.xid, len(answer)) + answer,))
+
+    def _answer(self, header: rpc.CallHeader, reader: Reader, record: bytes) -> bytes:
+        if header.program == rpc.DUMP_PROGRAM:
+            return handshake.dump_reply(PROGRAMS)
+        if header.program == rpc.PORTMAP_PROGRAM:
+            return handshake.port_reply(0 if self.brick_port else -1, 0, self.brick_port)
+        if header.program == rpc.GLUSTERD_PROGRAM:
+            assert record[12:24] == LIST_CALL
+            return self.volumes
+        reader.word()
+        key, asked = reader.opaque(100), dicts.decode_old(reader.opaque(1000))
+        if int(dicts.old_text(asked, "max-op-version") or 1) < 30800 or "min-op-version" not in asked:
+            return handshake.getspec_failure(errno.EOPNOTSUPP)
+        if key not in self.specs:
+            return handshake.getspec_failure(errno.ENOENT)
+        return handshake.getspec_reply(self.specs[key])
+
+    def say_that_specs_changed(self) -> None:
+        news = rpc.plain_call(1, rpc.CALLBACK_PROGRAM, 1, handshake.SPEC_CHANGED, b"", rpc.AUTH_NULL)
+        self.connection.send((news,))
+
+    def drained(self) -> None:
+        pass
+
+    def lost(self, error: OSError | None) -> None:
+        pass
+
+
+SPEC = """volume photos-client-0
+    type protocol/client
+    option remote-host server
+    option remote-subvolume /bricks/photos
+end-volume
+volume photos-replicate-0
+    type cluster/replicate
+    subvolumes photos-client-0
+end-volume
+"""
+
+
+def beside_glusterd(
+    test: Callable[[SimNetwork], Awaitable[None]], backend: str, volumes: bytes = THREE_VOLUMES, denies: bool = False
+) -> None:
+    async def main() -> None:
+        network = SimNetwork(1)
+        specs = {b"photos": SPEC}
+        await network.at("server").listen("*", 24007, lambda connection: Glusterd(connection, volumes, denies, specs))
+        await test(network)
+
+    run(main, 1, backend)
+
+
+@pytest.mark.parametrize(
+    ("volumes", "key", "told"),
+    [
+        (THREE_VOLUMES, "photoz", "No volume photoz there. The server has: every, opt, photos"),
+        (THREE_VOLUMES, "opt/a/b", "No volume opt/a/b there. For a path in the volume opt write opt:/a/b"),
+        (NO_VOLUME, "photoz", "No volume photoz there. The server has no volumes yet"),
+    ],
+)
+def test_a_volume_that_does_not_exist_is_answered_with_those_that_do(
+    backend: str, volumes: bytes, key: str, told: str
+) -> None:
+    async def test(network: SimNetwork) -> None:
+        with pytest.raises(FileNotFoundError) as caught:
+            async with volgraph.open(f"gluster://server/{key}", seams=Seams(network=network.at("client"))):
+                pass
+        assert caught.value.strerror == told
+
+    beside_glusterd(test, backend, volumes)
+
+
+def test_a_brick_that_does_not_run_is_named_with_the_command_that_starts_it(backend: str) -> None:
+    async def test(network: SimNetwork) -> None:
+        with pytest.raises(OSError, match="photos-client-0: ") as caught:
+            async with volgraph.open("gluster://server/photos", seams=Seams(network=network.at("client"))):
+                pass
+        assert caught.value.errno == errno.ENOTCONN
+        assert (
+            "photos-client-0: server:/bricks/photos: the process of this brick does not run"
+            " (to start it: gluster volume start photos force)"
+        ) in str(caught.value)
+
+    beside_glusterd(test, backend)
+
+
+def test_a_glusterd_that_denies_calls_is_named_with_the_option_that_allows_them(backend: str) -> None:
+    async def test(network: SimNetwork) -> None:
+        said = "the server takes calls from ports below 1024 only: write `option rpc-auth-allow-insecure on` into its"
+        with pytest.raises(PermissionError, match=said):
+            async with volgraph.open("gluster://server/photos", seams=Seams(network=network.at("client"))):
+                pass
+        client = Client("far", remote_host="server", remote_port=24007, remote_subvolume="b")
+        async with Graph(client, simulated(1, "client", network)) as graph:
+            await graph.heard_from_top(5)
+            assert client.state is State.DOWN
+            assert client.down_reason.startswith(f"server:24007: {said}")
+            assert client.way_back == ""
+
+    beside_glusterd(test, backend, denies=True)
+
+
+def test_bricks_that_deny_calls_are_told_once_with_the_command_that_lets_clients_in(backend: str) -> None:
+    async def main() -> None:
+        network = SimNetwork(1)
+        names = [f"photos-client-{number}" for number in range(3)]
+        spec = "".join(
+            f"volume {name}\n type protocol/client\n option remote-host server\n"
+            f" option remote-subvolume /bricks/{name}\nend-volume\n"
+            for name in names
+        )
+        spec += f"volume photos-dht\n type cluster/distribute\n subvolumes {' '.join(names)}\nend-volume\n"
+        specs = {b"photos": spec}
+        server = network.at("server")
+        await server.listen("*", 24007, lambda link: Glusterd(link, THREE_VOLUMES, False, specs, 49152))
+        await server.listen("*", 49152, lambda link: Glusterd(link, THREE_VOLUMES, True, {}))
+        with pytest.raises(OSError, match="is not up") as caught:
+            async with volgraph.open("gluster://server/photos", seams=Seams(network=network.at("client"))):
+                pass
+        told = str(caught.value)
+        assert told.count("the server takes calls from ports below 1024 only") == 1
+        assert told.count("(to let this client in: gluster volume set photos server.allow-insecure on)") == 1
+        assert all(f"{name} (server:/bricks/{name})" in told for name in names)
+
+    run(main, 1, backend)
+
+
+def test_an_afr_leaves_the_check_of_its_bricks_to_glusterd(backend: str) -> None:
+    """Otherwise it could not begin while a brick is down, and would keep out those that glusterd adds."""
+
+    async def test(network: SimNetwork) -> None:
+        spec = await fetched("gluster://server/photos", 5, seams=Seams(network=network.at("client")))
+        assert spec.volumes["photos-replicate-0"].option_map["known-children"] == "off"
+        assert not link(spec).find(Afr)[0].known_children
+
+    beside_glusterd(test, backend)
+
+
+def brick_of(number: int) -> str:
+    return f"""volume photos-client-{number}
+    type protocol/client
+    option remote-host server
+    option remote-port {5000 + number}
+    option remote-subvolume brick{number}
+end-volume
+"""
+
+
+def mirror_of(*numbers: int, **options: str) -> str:
+    clients = " ".join(f"photos-client-{number}" for number in numbers)
+    said = "".join(f"    option {key.replace('_', '-')} {value}\n" for key, value in options.items())
+    return (
+        "".join(map(brick_of, numbers))
+        + f"volume photos-replicate-0\n    type cluster/replicate\n{said}    subvolumes {clients}\nend-volume\n"
+    )
+
+
+class Cluster:
+    """A simulated glusterd, and bricks that volgraph serves."""
+
+    def __init__(self) -> None:
+        self.network, self.specs = SimNetwork(1), {b"photos": mirror_of(0, 1)}
+        self.heard: list[Glusterd] = []
+        self.seams = Seams(network=self.network.at("client"))
+        self.bricks = [Memory(f"brick{number}") for number in range(3)]
+
+    @asynccontextmanager
+    async def running(self, *numbers: int) -> AsyncIterator[None]:
+        def accept(connection: Connection) -> Glusterd:
+            self.heard.append(Glusterd(connection, NO_VOLUME, False, self.specs))
+            return self.heard[-1]
+
+        await self.network.at("server").listen("*", 24007, accept)
+        async with AsyncExitStack() as stack:
+            for number in numbers:
+                await stack.enter_async_context(self.serving(number))
+            yield
+
+    def serving(self, number: int) -> Graph:
+        brick = self.bricks[number]
+        server = Server(f"server{number}", [brick], listen_port=5000 + number, auth={brick.name: "*"})
+        return Graph(server, Seams(network=self.network.at("server")))
+
+    def change(self, spec: str) -> None:
+        self.specs[b"photos"] = spec
+        self.heard[-1].say_that_specs_changed()
+
+    def opened(self) -> Opened:
+        return volgraph.open("gluster://server/photos", seams=Seams(network=self.network.at("client")))
+
+    async def saved(self) -> Callable[..., Opened]:
+        """Opens the spec as it is now."""
+        text = (await fetched("gluster://server/photos", 5, seams=self.seams)).to_vol()
+        return lambda edit=str: volgraph.open(edit(text), seams=self.seams)
+
+    def names(self, number: int) -> set[str]:
+        return {path.strip("/") for path in self.bricks[number].image()} - {""}
+
+
+def on_simulated_time(test: Callable[[Cluster], Awaitable[None]], backend: str) -> None:
+    run(lambda: test(Cluster()), 1, backend)
+
+
+def test_a_brick_that_is_added_takes_part_and_files_stay_open_and_locked(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1, 2), cluster.opened() as volume, cluster.opened() as other:
+            await volume.write_bytes("/before", b"1")
+            file = await volume.open("/before", "r+")
+            async with file.lock(), await other.open("/before", "r+") as second:
+                await anyio.sleep(2)
+                for glusterd in cluster.heard:
+                    cluster.specs[b"photos"] = mirror_of(0, 1, 2)
+                    glusterd.say_that_specs_changed()
+                await anyio.sleep(0.01)
+                await volume.write_bytes("/after", b"1")
+                assert "after" in cluster.names(2)
+                await file.pwrite(b"2", 0)
+                assert await file.pread(9, 0) == b"2"
+                with pytest.raises(BlockingIOError):
+                    async with second.lock(wait=False):
+                        pass
+            await file.close()
+            assert await volume.read_bytes("/before") == b"2"
+            assert len(volume.graph.find(Client)) == 3
+            assert sorted(await volume.listdir("/")) == ["after", "before"]
+
+    on_simulated_time(test, backend)
+
+
+def test_no_outage_is_logged_when_a_brick_is_added(backend: str, caplog: pytest.LogCaptureFixture) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1, 2), cluster.opened() as volume:
+            volume.graph.tasks.start_daemon(tell_states(volume.graph, SpecWords("m.vol")))
+            await anyio.sleep(2)
+            cluster.change(mirror_of(0, 1, 2))
+            await anyio.sleep(10)
+            volume.graph.node_changed()
+            await anyio.sleep(1)
+            assert len(volume.graph.find(Client)) == 3
+            assert "is down" not in caplog.text
+
+    on_simulated_time(test, backend)
+
+
+def test_a_saved_spec_is_used_only_as_the_volume_is_now(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1, 2):
+            opened = await cluster.saved()
+            async with opened() as volume:
+                await volume.write_bytes("/before", b"1")
+            cluster.specs[b"photos"] = mirror_of(0, 1, 2)
+            async with opened() as volume:
+                assert len(volume.graph.find(Client)) == 3
+                await volume.write_bytes("/after", b"1")
+            assert cluster.names(2) >= {"after"}
+
+    on_simulated_time(test, backend)
+
+
+def test_a_saved_spec_is_not_used_without_the_new_bricks(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1):
+            opened = await cluster.saved()
+            cluster.specs[b"photos"] = mirror_of(2)
+            began = anyio.current_time()
+            with pytest.raises(OSError, match=r"not up.*new bricks \(photos-client-2\) that cannot be used yet"):
+                async with opened():
+                    pass
+            assert anyio.current_time() - began < 5
+
+    on_simulated_time(test, backend)
+
+
+def test_if_the_server_of_a_saved_spec_is_gone_those_of_the_bricks_are_asked(backend: str) -> None:
+    def from_other_server(text: str) -> str:
+        bricks, _, watch = text.rpartition("remote-host server")
+        return f"{bricks}remote-host gone{watch}"
+
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1, 2):
+            opened = await cluster.saved()
+            cluster.specs[b"photos"] = mirror_of(0, 1, 2)
+            async with opened(from_other_server) as volume:
+                assert len(volume.graph.find(Client)) == 3
+            del cluster.specs[b"photos"]
+            with pytest.raises(
+                OSError, match=r"no glusterd tells which bricks photos has now \(gone: .*; server: it has no volume"
+            ):
+                async with opened(from_other_server):
+                    pass
+
+    on_simulated_time(test, backend)
+
+
+LOCAL_COPY = """volume local
+    type storage/memory
+end-volume
+volume both
+    type cluster/afr
+    option self-heal-daemon off
+    subvolumes local photos-replicate-0-watched
+end-volume
+"""
+
+
+def test_a_mirror_does_not_undo_in_silence_what_other_users_of_a_cluster_have_done(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1), cluster.opened() as other:
+            opened = await cluster.saved()
+            async with opened(lambda text: text + LOCAL_COPY) as mirror:
+                for name in ("edited", "shortened", "removed", "left"):
+                    await mirror.write_bytes(f"/{name}", b"old")
+                    await mirror.utime(f"/{name}", (1e9, 1e9))
+                await anyio.sleep(60)
+                await other.write_bytes("/edited", b"new")
+                await other.write_bytes("/shortened", b"o")
+                await other.unlink("/removed")
+                await anyio.sleep(60)
+                assert await mirror.read_bytes("/edited") == b"new"
+                mirror.graph.top.crawler.wake()
+                await anyio.sleep(60)
+                assert not await other.exists("/removed"), "no person would hear of it"
+
+                report = await mirror.heal()
+                assert sorted(item.path for item in report.split_brain) == [b"/edited", b"/shortened"]
+                assert await other.read_bytes("/shortened") == b"o"
+                assert [each.path for item in report.items for each in item.came_back] == [b"removed"]
+
+    on_simulated_time(test, backend)
+
+
+def test_a_mirror_heals_a_file_that_another_user_has_made_once_it_has_written_to_it(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1), cluster.opened() as other:
+            opened = await cluster.saved()
+            async with opened(lambda text: text + LOCAL_COPY) as mirror:
+                await other.mkdir("/d")
+                await other.write_bytes("/d/f", b"1")
+                await anyio.sleep(60)
+                afr, file = mirror.graph.top, Loc(cluster.bricks[0].image()["/d/f"].gfid)
+                missed = afr.copies.keys.owed([0], [Kind.DATA])
+                await afr.children[1].xattrop(Call(pid=-1), file, XattropKind.ADD_ARRAY, missed)
+
+                assert (await mirror.heal()).clean
+                assert afr.children[0].image()["/d/f"].content == b"1"
+
+    on_simulated_time(test, backend)
+
+
+def test_programs_have_the_same_volume_though_one_has_followed_a_change_of_the_cluster(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1, 2):
+            text = (await fetched("gluster://server/photos", 5, seams=cluster.seams)).to_vol()
+            cluster.specs[b"photos"] = mirror_of(0, 1, 2)
+            async with volgraph.open(text, seams=cluster.seams) as volume:
+                there = described(volume.graph.top)
+        assert difference(described(link(parse(text)).top), there) == ""
+        other = text.replace("volfile-id photos", "volfile-id music")
+        assert "volfile-id photos there" in difference(described(link(parse(other)).top), there)
+
+    on_simulated_time(test, backend)
+
+
+def test_a_mirror_of_a_cluster_tells_its_health_while_a_part_of_the_cluster_is_away(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        cluster.specs[b"photos"] = mirror_of(0, 1).replace("cluster/replicate", "cluster/distribute")
+        async with cluster.running(0), AsyncExitStack() as second:
+            await second.enter_async_context(cluster.serving(1))
+            opened = await cluster.saved()
+            async with opened(lambda text: text + LOCAL_COPY) as mirror:
+                await mirror.write_bytes("/file", b"1")
+            await second.aclose()
+            async with opened(lambda text: text + LOCAL_COPY) as mirror:
+                assert "part photos-client-1 is away" in (await health_of(mirror.graph)).sentence
+                assert not (await mirror.pending()).failed
+
+    on_simulated_time(test, backend)
+
+
+def test_a_mirror_lists_what_the_rest_of_a_cluster_has_while_a_part_is_away(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async def second_brick() -> None:
+            async with cluster.serving(1):
+                await anyio.sleep(60)
+
+        cluster.specs[b"photos"] = mirror_of(0, 1).replace("cluster/replicate", "cluster/distribute")
+        async with cluster.running(0), anyio.create_task_group() as tasks:
+            tasks.start_soon(second_brick)
+            await anyio.sleep(1)
+            opened = await cluster.saved()
+            async with opened(lambda text: text + LOCAL_COPY) as mirror, cluster.opened() as other:
+                for number in range(8):
+                    await mirror.write_bytes(f"/old {number}", b"1")
+                    await other.write_bytes(f"/new {number}", b"1")
+                await anyio.sleep(120)
+                await mirror.unlink(min(name for name in cluster.names(1) if "old" in name))
+                in_reach = {name for name in cluster.names(0) if "new" in name}
+                assert in_reach
+                assert in_reach <= set(await mirror.listdir("/"))
+
+    on_simulated_time(test, backend)
+
+
+def test_a_heal_in_the_background_says_what_came_back(backend: str, caplog: pytest.LogCaptureFixture) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1), cluster.opened() as other:
+            opened = await cluster.saved()
+            async with opened(lambda text: text + LOCAL_COPY.replace("daemon off", "daemon on")) as mirror:
+                await mirror.write_bytes("/removed", b"1")
+                await anyio.sleep(60)
+                await other.unlink("/removed")
+                await anyio.sleep(60)
+                await mirror.listdir("/")
+                await anyio.sleep(60)
+                assert await other.exists("/removed")
+                assert "both: in /, 'removed' came back: remove again" in caplog.text
+
+    on_simulated_time(test, backend)
+
+
+def test_a_volume_that_shrinks_and_grows_again_is_followed_each_time(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1, 2), cluster.opened() as volume:
+            await anyio.sleep(2)
+            for number, spec in enumerate((mirror_of(0), mirror_of(0, 2), mirror_of(0, 1, 2))):
+                cluster.change(spec)
+                await anyio.sleep(1)
+                await volume.write_bytes(f"/{number}", b"1")
+            assert [f"{number}" in cluster.names(0) for number in range(3)] == [True] * 3
+            assert "0" not in cluster.names(1) | cluster.names(2)
+            assert "1" in cluster.names(2)
+
+    on_simulated_time(test, backend)
+
+
+def test_a_volume_whose_new_brick_cannot_be_used_is_not_changed(backend: str) -> None:
+    """The copies that this client knows would blame none that it does not know."""
+
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1), cluster.opened() as volume:
+            await volume.write_bytes("/before", b"1")
+            await anyio.sleep(2)
+            cluster.change(mirror_of(2))
+            await anyio.sleep(1)
+            with pytest.raises(OSError, match=r"new bricks \(photos-client-2\) that cannot be used yet") as caught:
+                await volume.write_bytes("/after", b"1")
+            assert caught.value.errno == errno.EROFS
+            assert await volume.read_bytes("/before") == b"1"
+            async with cluster.serving(2):
+                await anyio.sleep(60)
+                await volume.write_bytes("/after", b"1")
+                assert cluster.names(2) == {"after"}
+
+    on_simulated_time(test, backend)
+
+
+def test_a_change_that_cannot_start_here_is_tried_again(backend: str, tmp_path: Path) -> None:
+    """The administrator turns TLS on before this machine has its certificates."""
+
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1, 2), cluster.opened() as volume:
+            await anyio.sleep(2)
+            missing = (
+                f"    option transport.socket.ssl-enabled on\n    option transport.socket.ssl-ca-list {tmp_path}/ca\n"
+            )
+            spec = mirror_of(0, 1, 2)
+            cluster.change(spec.replace("    option remote-port", missing + "    option remote-port"))
+            await anyio.sleep(1)
+            with pytest.raises(OSError, match=r"photos-client-2.*No such file or directory: .*/ca"):
+                await volume.mkdir("/d")
+            cluster.specs[b"photos"] = spec
+            await anyio.sleep(15)
+            await volume.mkdir("/d")
+            assert "d" in cluster.names(2)
+
+    on_simulated_time(test, backend)
+
+
+def test_what_changes_nothing_here_is_not_followed(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1), cluster.opened() as volume:
+            await anyio.sleep(2)
+            before = volume.graph.find(Afr)
+            top = "volume photos\n    type performance/quick-read\n    subvolumes photos-replicate-0\nend-volume\n"
+            cluster.change(mirror_of(0, 1) + top)
+            await anyio.sleep(1)
+            assert volume.graph.find(Afr) == before
+            cluster.change(mirror_of(0, 1, quorum_type="fixed", quorum_count="2") + top)
+            await anyio.sleep(1)
+            assert [afr.quorum_count for afr in volume.graph.find(Afr)] == [2]
+
+    on_simulated_time(test, backend)
+
+
+def test_a_changed_spec_may_not_use_what_a_fetched_one_may_not(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1), cluster.opened() as volume:
+            await anyio.sleep(2)
+            cluster.change("volume own\n    type storage/posix\n    option directory /srv\nend-volume\n")
+            await anyio.sleep(1)
+            with pytest.raises(OSError, match="a fetched spec may not use storage/posix"):
+                await volume.mkdir("/d")
+
+    on_simulated_time(test, backend)
+
+
+def test_a_brick_with_tls_is_found_by_the_port_map_which_has_none(backend: str, tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    authority.signed("server", "DNS:server")
+    authority.signed("client")
+
+    def fields(name: str) -> dict[str, object]:
+        options = authority.options(name)
+        return {f"ssl_{key.replace('-', '_')}": value for key, value in options.items()} | {"ssl_enabled": True}
+
+    async def test(cluster: Cluster) -> None:
+        def accept(connection: Connection) -> Glusterd:
+            return Glusterd(connection, NO_VOLUME, False, {}, 5000)
+
+        tls = {"auth": {"brick0": "*"}, **fields("server")}
+        glusterd = await cluster.network.at("server").listen("*", 24007, accept)
+        server = Server("server", [cluster.bricks[0]], listen_port=5000, **tls)
+        alone = Server("alone", [Memory("brick0")], listen_port=24007, **tls)
+        seams = Seams(network=cluster.network.at("client"))
+        async with Graph(server, Seams(network=cluster.network.at("server"))):
+            far = Client("far", remote_host="server", remote_subvolume="brick0", **fields("client"))
+            async with volgraph.open(far, seams=seams) as volume:
+                await volume.mkdir("/d")
+            assert cluster.names(0) == {"d"}
+        glusterd.close()
+        async with Graph(alone, Seams(network=cluster.network.at("server"))):
+            far = Client("far", remote_host="server", remote_subvolume="brick0", **fields("client"))
+            async with volgraph.open(far, seams=Seams(network=cluster.network.at("client"))) as volume:
+                await volume.mkdir("/e")
+
+    on_simulated_time(test, backend)
+
+
+def test_a_volume_that_cannot_be_changed_says_so_with_the_command_that_allows_it(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        cluster.bricks = [ReadOnly(f"brick{number}", [Memory("disk")], read_only=number != 2) for number in range(3)]
+        cluster.specs[b"photos"] = mirror_of(0, 1)
+        async with cluster.running(0, 1, 2):
+            async with cluster.opened() as volume:
+                await anyio.sleep(5)  # until the first look for things to heal is over
+                found = await health_of(volume.graph)
+            command = "gluster volume set photos features.read-only off"
+            how = f"to allow changes: {command}; or features.worm, if that is on"
+            assert found.sentence == f"degraded: photos-replicate-0-watched: read-only ({how})"
+            assert [each.line for each in found.commands] == [command]
+
+            cluster.specs[b"photos"] = mirror_of(0, 1, 2)  # now one of them takes changes: it is a fault of the others
+            async with cluster.opened() as volume:
+                assert "features.read-only" not in (await health_of(volume.graph)).sentence
+
+    on_simulated_time(test, backend)
+
+
+def test_what_glusterd_writes_without_effect_gives_no_warning(backend: str) -> None:
+    """Nobody could do anything about it. The same text in a spec of a person is worth a word."""
+
+    async def test(cluster: Cluster) -> None:
+        cache = "volume photos\n type performance/md-cache\n option cache-size 1\n subvolumes photos-replicate-0\n"
+        cluster.specs[b"photos"] = mirror_of(0, 1, 2, use_compound_fops="off") + cache + "end-volume\n"
+        async with cluster.running():
+            spec = await fetched("gluster://server/photos", 5, seams=Seams(network=cluster.network.at("client")))
+        assert link(spec).warnings == link(parse(spec.to_vol())).warnings == []
+        assert len(link(parse(cluster.specs[b"photos"])).warnings) == 3
+
+    on_simulated_time(test, backend)
+
+
+def test_the_bricks_of_a_volume_are_known_below_a_cache(backend: str) -> None:
+    """`performance.parallel-readdir` puts one between them and the distribute."""
+    cache = "volume photos-readdir-ahead-0\n type performance/readdir-ahead\n subvolumes photos-client-0\nend-volume\n"
+    parts = (
+        "volume photos-dht\n type cluster/distribute\n subvolumes photos-readdir-ahead-0 photos-client-1\nend-volume\n"
+    )
+    assert sorted(bricks_of(parse(brick_of(0) + brick_of(1) + cache + parts))) == ["photos-client-0", "photos-client-1"]
+
+
+def test_a_brick_that_does_not_let_a_machine_in_is_named_with_the_option_that_does(backend: str) -> None:
+    async def main() -> None:
+        network = SimNetwork(1)
+        server = Server(
+            "server", [Memory("brick")], listen_port=49152, auth_login={"brick": "u"}, auth_password={"u": "p"}
+        )
+        await network.at("server").listen("*", 24007, lambda link: Glusterd(link, NO_VOLUME, False, {}, 49152))
+        client = Client("photos-client-0", remote_host="server", remote_subvolume="brick")
+        async with Graph(server, Seams(network=network.at("server"))), Graph(client, simulated(1, "client", network)):
+            await client.graph.heard_from_top(10)
+            assert client.way_back == (
+                "to let this machine in, name it: gluster volume set photos auth.allow LIST, with the address"
+                "; auth.reject must not name it; if server.allow-insecure was off: stop and start the volume"
+            )
+
+    run(main, 1, backend)
+
+
+def test_a_brick_that_has_refused_a_machine_is_asked_again_soon_and_then_seldom(backend: str) -> None:
+    """An administrator mends `auth.allow` while the brick runs."""
+
+    async def main() -> None:
+        network = SimNetwork(1)
+        server = Server(
+            "server", [Memory("brick")], listen_port=49152, auth_login={"brick": "u"}, auth_password={"u": "p"}
+        )
+        asked: list[float] = []
+
+        def accept(link: Connection) -> Glusterd:
+            asked.append(anyio.current_time())
+            return Glusterd(link, NO_VOLUME, False, {}, 49152)
+
+        await network.at("server").listen("*", 24007, accept)
+        client = Client("photos-client-0", remote_host="server", remote_subvolume="brick")
+        async with Graph(server, Seams(network=network.at("server"))), Graph(client, simulated(1, "client", network)):
+            await anyio.sleep(300)
+        pauses = [round(later - earlier) for earlier, later in pairwise(asked)]
+        assert pauses[0] == round(client.reconnect_interval)
+        assert pauses[-2:] == [60, 60]
+
+    run(main, 1, backend)

@@ -1,0 +1,56 @@
+"""A client that waits: for a lock that another one holds, and at its end for a silent server. In virtual time."""
+
+import anyio
+import pytest
+
+from tests.support.protocol.simulated import CALL, World, both_backends, in_a_world, made
+from volgraph.graph import ROOT_LOC, Call, EntryLockCommand, Flock, LockCommand, LockType
+from volgraph.translators import Client
+
+pytestmark = both_backends
+
+
+@pytest.mark.parametrize(("seconds", "warnings"), [(2, 0), (4, 1), (200, 1)])
+def test_a_long_wait_for_a_lock_is_told_once(
+    backend: str, caplog: pytest.LogCaptureFixture, seconds: int, warnings: int
+) -> None:
+    async def test(world: World) -> None:
+        async with world.connected("one") as (_, one), world.connected("two") as (_, two):
+            await one.entrylk(CALL, "d", ROOT_LOC, b"log", EntryLockCommand.LOCK, LockType.WRITE)
+            granted = two.entrylk(CALL, "d", ROOT_LOC, b"log", EntryLockCommand.LOCK, LockType.WRITE)
+            await anyio.sleep(seconds)
+            await one.entrylk(CALL, "d", ROOT_LOC, b"log", EntryLockCommand.UNLOCK, LockType.WRITE)
+            await granted
+            await anyio.sleep(100)
+
+    in_a_world(test, backend)
+    assert len(caplog.messages) == warnings
+    assert all("locked the name 'log' on two (server:24007)" in text and "Ctrl-Z" in text for text in caplog.messages)
+
+
+def test_a_lock_of_an_application_is_waited_for_in_silence(backend: str, caplog: pytest.LogCaptureFixture) -> None:
+    async def test(world: World) -> None:
+        async with world.connected() as (_, client):
+            fd = await made(client)
+            await client.lk(CALL, fd, LockCommand.WAIT, Flock())
+            with anyio.move_on_after(10) as waited:
+                await client.lk(Call(lk_owner=b"other"), fd, LockCommand.WAIT, Flock())
+            assert waited.cancelled_caught
+
+    in_a_world(test, backend)
+    assert not caplog.messages
+
+
+def test_a_graph_that_ends_gives_up_a_silent_server_after_the_usual_time(backend: str) -> None:
+    async def ask(client: Client) -> None:
+        await client.stat(CALL, ROOT_LOC)
+
+    async def test(world: World) -> None:
+        async with world.connected(ping_timeout=5.0) as (graph, client):
+            world.network.black_hole("client", "server")
+            work, began = graph.tasks.start(ask(client)), anyio.current_time()
+        assert anyio.current_time() - began < 6
+        with pytest.raises(OSError, match="no answer for 5 s"):
+            await work
+
+    in_a_world(test, backend)

@@ -1,0 +1,45 @@
+"""A brick keeps every contract over the wire, too."""
+
+import pytest
+
+from tests.support.exact_pages import ExactPages
+from tests.support.protocol.wired import wired
+from volgraph import Volume
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, Loc
+from volgraph.testing.contracts.conformance import contracts
+from volgraph.testing.contracts.contract import Contract
+from volgraph.translators import Memory
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.mark.parametrize("contract", contracts(), ids=str)
+async def test_a_brick_over_the_wire_keeps(contract: Contract) -> None:
+    await contract.prove(wired(Memory("brick")))
+
+
+async def test_a_page_too_small_for_the_next_name_is_not_the_end() -> None:
+    brick = Memory("m")
+    async with Graph(wired(ExactPages("brick", [brick]))) as graph:
+        assert await graph.up(5)
+        call, fd = Call(), Fd(ROOT_GFID, is_dir=True)
+        await brick.mkdir(call.with_xdata({"gfid-req": b"d" * 16}), Loc(parent=ROOT_GFID, name=b"d"), 0o755, 0)
+        await graph.top.opendir(call, ROOT_LOC, fd)
+        assert [entry.name for entry in (await graph.top.readdirp(call, fd, 100, 0)).entries] == [b"d"]
+
+
+async def test_each_part_of_a_listing_tells_the_attributes_of_now() -> None:
+    """A mount hands them to the kernel. With older ones a program would read no more of a file than it had before the
+    last write."""
+    async with Graph(wired(Memory("brick"))) as graph:
+        assert await graph.up(5)
+        volume, fd = Volume(graph), Fd(ROOT_GFID, is_dir=True)
+        for name in "ab":
+            await volume.write_bytes(name, b"old")
+        await graph.top.opendir(Call(), ROOT_LOC, fd)
+        (first,) = (await graph.top.readdirp(Call(), fd, 1, 0)).entries
+        for name in "ab":
+            await volume.write_bytes(name, b"newer")
+        (second,) = (await graph.top.readdirp(Call(), fd, 1, first.offset)).entries
+        assert second.iatt is not None
+        assert second.iatt.size == 5

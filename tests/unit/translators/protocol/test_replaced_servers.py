@@ -1,0 +1,112 @@
+"""A server of a mirror is replaced or changed while programs go on. Over real sockets, as only there programs tell the
+servers which copies they do without."""
+
+import errno
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from typing import Any
+
+import anyio
+import pytest
+from anyio.abc import TaskGroup, TaskStatus
+
+import volgraph
+from volgraph import Volume
+from volgraph.graph import Graph, State
+from volgraph.keeping.states import tell_states
+from volgraph.shell_words import SpecWords
+from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators.cluster.afr.children import doing_without
+
+pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
+
+
+class Served:
+    """A brick behind a server, which runs in a task of its own."""
+
+    def __init__(self, tasks: TaskGroup) -> None:
+        self.tasks, self.port = tasks, 0
+
+    async def start(self, **options: Any) -> None:
+        """With an empty disk."""
+        self.brick, self.ends, self.has_ended = Memory("brick"), anyio.Event(), anyio.Event()
+        options = options or {"auth": {"brick": "*"}}
+        server = Server("server", [self.brick], bind_address="127.0.0.1", listen_port=self.port, **options)
+        await self.tasks.start(self._run, server)
+        self.port = server.port
+
+    async def _run(self, server: Server, task_status: TaskStatus[None]) -> None:
+        async with Graph(server):
+            task_status.started()
+            await self.ends.wait()
+        self.has_ended.set()
+
+    async def stop(self) -> None:
+        self.ends.set()
+        await self.has_ended.wait()
+
+
+@asynccontextmanager
+async def servers(count: int) -> AsyncIterator[list[Served]]:
+    async with anyio.create_task_group() as tasks, AsyncExitStack() as ends:
+        found = [Served(tasks) for _ in range(count)]
+        for each in found:
+            await each.start()
+            ends.push_async_callback(each.stop)
+        yield found
+
+
+def program(*served: Served) -> AbstractAsyncContextManager[Volume]:
+    how = {"remote_host": "127.0.0.1", "remote_subvolume": "brick", "reconnect_interval": 0.05}
+    copies = [Client(name, remote_port=each.port, **how) for name, each in zip("ab", served, strict=True)]
+    return volgraph.open(Afr("mirror", copies))
+
+
+async def until(holds: Callable[[], object]) -> None:
+    with anyio.fail_after(30):
+        while not holds():  # noqa: ASYNC110 (several programs, and no event for all of them)
+            await anyio.sleep(0.01)
+
+
+async def test_a_new_server_is_not_accepted_while_a_program_uses_the_old_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What that program changes would not be on record as missed by the new one, which would serve old files."""
+    async with servers(3) as (a, old, new), program(a, old) as overlooked:
+        await overlooked.write_bytes("/f", b"one")
+        async with program(a, new) as admin, program(a, new):
+            with monkeypatch.context() as patch, pytest.raises(OSError, match="still use the old disk of b") as caught:
+                patch.setattr(doing_without, "AGAIN_SECONDS", 0.01)
+                await admin.heal(accept="b")
+            assert caught.value.errno == errno.EBUSY
+            await overlooked.write_bytes("/f", b"two")
+
+            await old.stop()
+            await admin.heal(accept="b")
+            await until(lambda: new.brick.image() == a.brick.image())
+
+
+async def test_a_file_that_is_open_uses_a_server_that_came_back_empty_and_was_filled() -> None:
+    async with servers(2) as (a, b), program(a, b) as vol, vol.open("/log", "ab") as log:
+        afr = vol.graph.top
+        await log.write(b"1")
+        await a.stop()
+        await a.start()
+        await until(lambda: afr.kept_out)
+        await vol.heal(accept="a")
+
+        await log.write(b"2")
+        await log.flush()
+        assert a.brick.image()["/log"].content == b"12"
+        await b.stop()
+        await until(lambda: afr.children[1].state is State.DOWN)
+        await log.write(b"3")
+        assert await vol.read_bytes("/log") == b"123"
+
+
+async def test_a_program_logs_that_its_servers_are_back_and_refuse_it(caplog: pytest.LogCaptureFixture) -> None:
+    async with servers(2) as both, program(*both) as vol:
+        vol.graph.tasks.start_daemon(tell_states(vol.graph, SpecWords("m.vol")))
+        for each in both:
+            await each.stop()
+        await until(lambda: "mirror is down" in caplog.text)
+        await both[0].start(auth={"brick": "192.0.2.1"})
+        await until(lambda: "give a a username and password" in caplog.text)

@@ -1,0 +1,240 @@
+"""Healing mirrors of served bricks. In virtual time."""
+
+import errno
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from copy import deepcopy
+
+import anyio
+import pytest
+
+import volgraph
+from tests.support.protocol.simulated import PORT, both_backends
+from volgraph import Volume
+from volgraph.graph import Graph
+from volgraph.healing import accept, add_those_that_came_back, forget, names_only_on
+from volgraph.testing.time.loop import run
+from volgraph.testing.time.network import SimNetwork
+from volgraph.testing.time.seams import simulated
+from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators.storage.memory import MemoryStore
+
+pytestmark = both_backends
+
+FILES = 40
+
+
+@asynccontextmanager
+async def serving(network: SimNetwork, bricks: list[Memory]) -> AsyncIterator[None]:
+    """Each brick on a host of its own."""
+    async with AsyncExitStack() as servers:
+        for brick in bricks:
+            server = Server("server", [brick], listen_port=PORT, auth={brick.name: "*"})
+            await servers.enter_async_context(Graph(server, simulated(1, f"host-{brick.name}", network)))
+        yield
+
+
+def client(
+    network: SimNetwork, names: str, host: str = "client", self_heal_daemon: bool = False
+) -> AbstractAsyncContextManager[Volume]:
+    """A mirror of served bricks."""
+    copies = [Client(name, remote_host=f"host-{name}", remote_port=PORT, remote_subvolume=name) for name in names]
+    return volgraph.open(Afr("mirror", copies, self_heal_daemon=self_heal_daemon), seams=simulated(1, host, network))
+
+
+def test_many_files_are_healed_over_the_wire(backend: str) -> None:
+    async def main() -> None:
+        network, bricks = SimNetwork(1), [Memory("a"), Memory("b")]
+        async with serving(network, bricks), client(network, "ab") as vol:
+            for number in range(FILES):
+                await vol.write_bytes(f"/old{number}", b"old")
+            network.partition("client", "host-b")
+            network.cut("client", "host-b")
+            await anyio.sleep(1)
+            for number in range(FILES):
+                await vol.write_bytes(f"/old{number}", b"missed by b")
+                await vol.write_bytes(f"/new{number}", b"missed by b, too")
+            network.mend()
+            assert await vol.graph.up(10)
+            await anyio.sleep(60)
+            report = await vol.heal()
+
+            assert report.clean
+            assert len(report.healed) == 2 * FILES + 1
+            assert bricks[0].image() == bricks[1].image()
+
+    run(main, 1, backend)
+
+
+def test_a_new_copy_is_not_accepted_while_a_program_runs_that_does_not_know_it(backend: str) -> None:
+    """What that program changes would not be on record as missed by the new copy, which would serve old files."""
+
+    async def main() -> None:
+        network, bricks = SimNetwork(1), [Memory(name) for name in "abc"]
+        async with serving(network, bricks):
+            async with client(network, "ab", "old program") as old:
+                await old.write_bytes("/f", b"one")
+                async with client(network, "abc") as new:
+                    with pytest.raises(OSError, match="another program uses a and may not know c: end all") as caught:
+                        await new.heal(accept="c")
+                    assert caught.value.errno == errno.EBUSY
+                await old.write_bytes("/f", b"two")
+            async with client(network, "abc") as new:
+                assert (await new.heal(accept="c")).clean
+                assert bricks[2].image() == bricks[0].image()
+
+    run(main, 1, backend)
+
+
+def test_a_copy_that_an_old_spec_leaves_out_is_not_forgotten_while_a_program_uses_it(backend: str) -> None:
+    """The copy would be kept out, with what that program has changed last."""
+
+    async def main() -> None:
+        network, bricks = SimNetwork(1), [Memory(name) for name in "abc"]
+        async with serving(network, bricks):
+            async with client(network, "abc") as present:
+                await present.write_bytes("/f", b"one")
+                async with client(network, "ab", "laptop") as old:
+                    with pytest.raises(
+                        OSError, match=r"c is in use: .* spec may be old: get the present one"
+                    ) as caught:
+                        await forget(old.graph, "c")
+                    assert caught.value.errno == errno.EBUSY
+                await present.write_bytes("/f", b"two")
+                assert bricks[2].image() == bricks[0].image()
+            async with client(network, "ab", "one") as one, client(network, "ab", "two") as two:
+                await forget(one.graph, "c")
+                await two.write_bytes("/f", b"three")
+
+    run(main, 1, backend)
+
+
+def test_a_new_server_is_filled_once_a_dead_one_is_forgotten(backend: str) -> None:
+    async def main() -> None:
+        network, stores = SimNetwork(1), {name: MemoryStore() for name in "abc"}
+        async with (
+            serving(network, [Memory(name, store=stores[name]) for name in "abc"]),
+            client(network, "abc") as vol,
+        ):
+            await vol.write_bytes("/f", b"one")
+        bricks = [Memory("a"), Memory("c", store=stores["c"])]
+        async with serving(network, bricks):
+            for step, name in ((forget, "b"), (accept, "a")):
+                where = {"remote_port": PORT}
+                top = Afr("mirror", [Client(c, remote_host=f"host-{c}", remote_subvolume=c, **where) for c in "abc"])
+                async with Graph(top, simulated(2, "admin", network)) as graph:
+                    await graph.heard_from_all(5)
+                    await step(graph, name)
+            async with client(network, "abc") as vol:
+                assert (await vol.heal(full=True)).failed == []
+                assert bricks[0].image()["/f"].content == await vol.read_bytes("/f") == b"one"
+
+    run(main, 1, backend)
+
+
+def test_all_that_comes_back_from_an_old_disk_is_listed_whoever_heals_it(backend: str) -> None:
+    async def main() -> None:
+        network, stores = SimNetwork(1), {"a": MemoryStore(), "b": MemoryStore()}
+
+        def served() -> AbstractAsyncContextManager[None]:
+            return serving(network, [Memory(name, store=store) for name, store in stores.items()])
+
+        async with served(), client(network, "ab") as vol:
+            for folder in ("/d", "/gone"):
+                await vol.mkdir(folder)
+                for number in range(10):
+                    await vol.write_bytes(f"{folder}/{number}", b"old")
+        backup = deepcopy(stores["b"])
+        async with served(), client(network, "ab") as vol:
+            for number in range(1, 10):
+                await vol.unlink(f"/d/{number}")
+            await vol.rmtree("/gone")
+        stores["b"] = backup
+        async with served(), client(network, "ab", "healer", self_heal_daemon=True) as other:
+            async with client(network, "ab") as vol:
+                old = await names_only_on(vol.graph, "b")
+                await accept(vol.graph, "b")
+                await anyio.sleep(30)
+                report = await vol.heal()
+                assert not report.healed, "the other program was faster"
+                await add_those_that_came_back(vol.graph, old, report)
+            back = {f"{item.path}/{each.path.decode()}" for item in report.healed for each in item.came_back}
+            assert back == {f"/d/{number}" for number in range(1, 10)} | {f"/gone/{n}" for n in range(10)} | {"//gone"}
+            assert await other.listdir("/d") == [str(number) for number in range(10)]
+
+    run(main, 1, backend)
+
+
+def test_a_new_copy_is_accepted_beside_programs_that_know_it(backend: str) -> None:
+    async def main() -> None:
+        network, bricks = SimNetwork(1), [Memory(name) for name in "abc"]
+        async with serving(network, bricks):
+            async with client(network, "ab") as old:
+                await old.write_bytes("/f", b"one")
+            async with client(network, "abc", "other program") as other:
+                await other.write_bytes("/f", b"two")
+                network.cut("other program", "host-a")  # it tells the server again when it is back
+                assert await other.graph.up(10)
+                await anyio.sleep(20)
+                async with client(network, "abc") as new:
+                    assert (await new.heal(accept="c")).clean
+                await other.write_bytes("/f", b"three")
+                await other.write_bytes("/g", b"g")
+                await anyio.sleep(20)
+                assert not other.status().health
+                await other.write_bytes("/h", b"h")
+            async with client(network, "abc") as new:
+                assert (await new.heal()).clean
+                assert await new.read_bytes("/f") == b"three"
+                assert bricks[2].image() == bricks[0].image()
+
+    run(main, 1, backend)
+
+
+def with_successor(network: SimNetwork) -> AbstractAsyncContextManager[Volume]:
+    """The mirror of a and b, where b is on the server c now."""
+    places = {"a": "a", "b": "c"}
+    copies = [
+        Client(name, remote_host=f"host-{at}", remote_port=PORT, remote_subvolume=at) for name, at in places.items()
+    ]
+    return volgraph.open(Afr("mirror", copies, self_heal_daemon=False), seams=simulated(1, "other", network))
+
+
+def reach(network: SimNetwork, names: str) -> None:
+    """The first client reaches these servers, and no others."""
+    network.mend()
+    for name in set("ab") - set(names):
+        network.partition("client", f"host-{name}")
+        network.cut("client", f"host-{name}")
+
+
+@pytest.mark.parametrize("hears", ["a", ""], ids=["it hears of the new one", "it reaches none meanwhile"])
+def test_a_program_with_the_old_spec_keeps_a_replaced_server_out_that_comes_back_first(
+    backend: str, hears: str
+) -> None:
+    async def main() -> None:
+        network, bricks = SimNetwork(1), [Memory("a"), Memory("b"), Memory("c")]
+        async with serving(network, bricks), client(network, "ab") as vol:
+            await vol.write_bytes("/f", b"old")
+            await anyio.sleep(5)
+            reach(network, hears)
+            await anyio.sleep(60)
+            async with with_successor(network) as other:
+                assert (await other.heal(accept="b")).clean
+                await other.write_bytes("/f", b"new")
+            await anyio.sleep(15)
+
+            reach(network, "b")
+            await anyio.sleep(60)
+            if hears:
+                with pytest.raises(OSError, match="b is kept out: another disk has taken its place"):
+                    await vol.read_bytes("/f")
+            reach(network, "ab")
+            await anyio.sleep(60)
+
+            assert await vol.read_bytes("/f") == b"new"
+            await vol.write_bytes("/later", b"seen by all")
+            async with with_successor(network) as other:
+                assert await other.read_bytes("/later") == b"seen by all"
+
+    run(main, 1, backend)

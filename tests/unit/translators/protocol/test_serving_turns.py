@@ -1,0 +1,311 @@
+"""How clients learn the state of a volume, and how calls take turns. In virtual time."""
+
+import errno
+import traceback
+from collections.abc import Sequence
+from typing import Any
+
+import anyio
+import anyio.lowlevel
+import attrs
+import pytest
+
+from tests.support.protocol.simulated import (
+    CALL,
+    RawPeer,
+    World,
+    both_backends,
+    client_of,
+    fails,
+    in_a_world,
+    made,
+)
+from volgraph.graph import (
+    ROOT_LOC,
+    Buffer,
+    Call,
+    ChildDown,
+    ChildUp,
+    Fd,
+    Flock,
+    Graph,
+    Loc,
+    LockCommand,
+    LockType,
+    State,
+)
+from volgraph.testing.time.loop import run
+from volgraph.testing.time.seams import SimClock, simulated
+from volgraph.translators import Memory, Server
+from volgraph.translators.protocol import calls as calls_module
+from volgraph.translators.protocol import session as session_module
+from volgraph.translators.protocol.calls import Calls
+from volgraph.translators.protocol.session import Session
+from volgraph.translators.protocol.wire import handshake, rpc
+from volgraph.translators.protocol.wire.procedures import BY_FOP
+from volgraph.translators.protocol.wire.xdr import Reader
+
+pytestmark = both_backends
+
+MIB = 1 << 20
+DOMAIN = "domain"
+WRITE = Flock(LockType.WRITE)
+UNLOCK = Flock(LockType.UNLOCK)
+
+
+def test_a_client_is_told_when_the_volume_at_its_server_goes_down_and_up(backend: str) -> None:
+    async def test(world: World) -> None:
+        async with world.connected() as (graph, client):
+            world.brick.rise(ChildDown(world.brick, "its disk is gone"))
+            await anyio.sleep(1)
+            assert client.state is State.DOWN
+            with fails(errno.ENOTCONN):
+                client.stat(CALL, ROOT_LOC)
+            async with world.client("late") as late:
+                await late.heard_from_top(10)
+                assert client_of(late).state is State.DOWN
+                world.brick.rise(ChildUp(world.brick))
+                assert await graph.up(1)
+                assert await late.up(1)
+            assert (await client.stat(CALL, ROOT_LOC)).iatt.is_dir
+
+    in_a_world(test, backend)
+
+
+def test_a_server_is_up_while_one_of_its_volumes_is(backend: str) -> None:
+    async def main() -> list[State]:
+        bricks = [Memory("a"), Memory("b")]
+        async with Graph(Server("server", bricks, auth={}), simulated(1)) as graph:
+            states = [graph.top.state]
+            for event in (ChildDown(bricks[0], "gone"), ChildDown(bricks[1], "gone"), ChildUp(bricks[1])):
+                event.source.rise(event)
+                states.append(graph.top.state)
+            return states
+
+    assert run(main, 1, backend).value == [State.UP, State.UP, State.DOWN, State.UP]
+
+
+# --- the way of a call, and whose turn it is -------------------------------------------------------------------------
+
+
+def test_a_call_goes_straight_from_the_socket_to_the_fop(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every function in between costs time with every call, and is one more to read."""
+    ways: list[list[str]] = []
+    stat = Memory.stat
+
+    def noted(self: Memory, *args: Any) -> Any:
+        names = [frame.name for frame in traceback.extract_stack()]
+        ways.append(names[names.index("received") : -1])
+        return stat(self, *args)
+
+    async def test(world: World) -> None:
+        async with world.connected() as (_, client):
+            await client.stat(CALL, ROOT_LOC)
+
+    noted.__module__ = Memory.__module__  # fops of other authors are watched
+    monkeypatch.setattr(Memory, "stat", noted)
+    in_a_world(test, backend)
+
+    assert ways == [["received", "_resume", "_answer_some", "_answer", "take", "wind", "start"]]
+
+
+def test_a_client_with_many_calls_does_not_keep_others_waiting(backend: str) -> None:
+    """Of three hundred calls that come at once, sixty-four are answered before other tasks run."""
+
+    async def test(world: World) -> None:
+        connection = Sent()
+        session = Session(world.server, connection, 77)
+        ping = rpc.plain_call(1, rpc.DUMP_PROGRAM, rpc.DUMP_VERSION, handshake.PING, b"")
+        session.received(ping * 300)
+        assert connection.count == 64
+        await anyio.sleep(1)
+        assert connection.count == 300
+        session.received(ping * 20000)
+        assert not connection.reading  # too many records wait
+        await anyio.sleep(1)
+        assert connection.count == 20300
+        assert connection.reading
+
+    in_a_world(test, backend)
+
+
+@attrs.define(eq=False)
+class Sent:
+    """A connection that counts what is sent."""
+
+    peer: str = "10.0.0.1:1"
+    process: None = None
+    count: int = 0
+    unsent: int = 0
+    reading: bool = True
+
+    def send(self, buffers: Sequence[Buffer]) -> None:
+        self.count += 1
+
+    def stop_reading(self) -> None:
+        self.reading = False
+
+    def read_on(self) -> None:
+        self.reading = True
+
+    def finish(self) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
+
+
+def test_calls_beyond_those_that_may_be_under_way_wait_their_turn(
+    backend: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(session_module, "OUTSTANDING_MAX", 3)
+
+    async def test(world: World) -> None:
+        go_on = anyio.Event()
+        real = world.brick.stat
+        begun = 0
+
+        async def slow(call: Call, loc: Loc) -> object:
+            nonlocal begun
+            begun += 1
+            await go_on.wait()
+            return await real(call, loc)
+
+        world.brick.__dict__["stat"] = slow
+        async with world.connected() as (_, client):
+            one = CALL.owned_by(b"one")
+            await client.inodelk(one, DOMAIN, ROOT_LOC, LockCommand.SET, WRITE)
+            waiting = [
+                client.inodelk(CALL.owned_by(b"%d" % number), DOMAIN, ROOT_LOC, LockCommand.WAIT, WRITE)
+                for number in range(10)
+            ]
+            await client.inodelk(one, DOMAIN, ROOT_LOC, LockCommand.SET, UNLOCK)  # blocking locks do not count
+            await waiting[0]
+            busy = [client.stat(CALL, ROOT_LOC) for _ in range(8)]
+            await anyio.sleep(1)
+            assert begun == 3
+            go_on.set()
+            for answer in busy:
+                assert (await answer).iatt.is_dir
+
+    in_a_world(test, backend)
+
+
+def test_the_server_stops_reading_from_a_client_that_takes_no_answers(
+    backend: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(session_module, "HELD_BYTES_MAX", 3 * MIB)
+
+    async def test(world: World) -> None:
+        async with world.connected() as (_, client):
+            fd = await made(client, contents=bytes(MIB))
+            peer = await RawPeer(world.network).connect()
+            await peer.attach()
+            (session,) = [each for each in world.server._sessions if "raw" in each.client]
+            peer.stop_reading()
+            procedure = BY_FOP["readv"]
+            body = procedure.encode_request((Fd(fd.gfid), MIB, 0, 0), lambda fd: -2, None)
+            for _ in range(50):
+                peer.send(rpc.plain_call(9, rpc.FOPS_PROGRAM, rpc.FOPS_VERSION, procedure.number, body))
+            await anyio.sleep(1)
+            assert 3 * MIB < session.connection.unsent < 5 * MIB
+            peer.read_on()
+            for _ in range(50):
+                assert len(await peer.answer()) > MIB
+
+    in_a_world(test, backend)
+
+
+@pytest.mark.parametrize("seconds", [0, 0.01])
+def test_a_burst_of_writes_and_reads_waits_its_turn(
+    backend: str, seconds: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Whether the brick answers at once or later: the client never sends so much that the server stops reading."""
+    monkeypatch.setattr(calls_module, "BYTES_AT_ONCE", 2 * MIB)
+    monkeypatch.setattr(session_module, "HELD_BYTES_MAX", 4 * MIB)
+    paused: list[Session] = []
+
+    async def test(world: World) -> None:
+        real = world.brick.writev
+
+        async def slow(*args: Any) -> object:
+            await anyio.sleep(seconds)
+            return await real(*args)
+
+        if seconds:
+            world.brick.__dict__["writev"] = slow
+        async with world.connected() as (_, client):
+            fd = await made(client)
+            (session,) = world.server._sessions
+            monkeypatch.setattr(session.connection, "stop_reading", lambda: paused.append(session))
+            data = [bytes([number]) * MIB for number in range(40)]
+            writes = [client.writev(CALL, fd, each, number * MIB) for number, each in enumerate(data)]
+            for write in writes:
+                assert (await write).count == MIB
+            reads = [client.readv(CALL, fd, MIB, number * MIB) for number in range(40)]
+            assert [(await read).data for read in reads] == data
+            assert not paused
+
+    in_a_world(test, backend)
+
+
+def test_calls_that_wait_for_their_turn_fail_with_the_connection(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(calls_module, "CALLS_AT_ONCE", 2)
+
+    async def test(world: World) -> None:
+        async def never(call: Call, loc: Loc) -> None:
+            await anyio.sleep_forever()
+
+        world.brick.__dict__["stat"] = never
+        async with world.connected() as (_, client):
+            answers = [client.stat(CALL, ROOT_LOC) for _ in range(5)]
+            await anyio.sleep(1)
+            world.cut()
+            for answer in answers:
+                with fails(errno.ENOTCONN):
+                    await answer
+
+    in_a_world(test, backend)
+
+
+def test_a_slow_line_that_still_carries_bytes_is_not_taken_for_dead(backend: str) -> None:
+    """One write takes longer than `ping-timeout` to send. Only when no more bytes leave is the server given up."""
+
+    async def main() -> list[str]:
+        ends: list[str] = []
+        for line_speed in (100_000, 0):
+            line = SlowLine(bytes_a_second=line_speed)
+            calls = Calls(Deaf(), SimClock().monotonic, 10.0, 0)
+            calls.connection = line
+            line.unsent = 2 * MIB
+            calls.ask(rpc.DUMP_PROGRAM, rpc.DUMP_VERSION, handshake.PING, b"", lambda _: None)
+            with anyio.move_on_after(20):
+                async with anyio.create_task_group() as group:
+                    group.start_soon(line.carry)
+                    await calls.watch()
+                    group.cancel_scope.cancel()
+            ends.append(calls.ended.result() if calls.ended.settled else "lives")
+        return ends
+
+    assert run(main, 1, backend).value == ["lives", "no answer for 10 s"]
+
+
+class Deaf:
+    """The owner of a connection. It ignores all news."""
+
+    name = "nobody"
+
+    def connection_ended(self, calls: Calls, reason: str) -> None: ...
+    def called_back(self, procedure: int, reader: Reader) -> None: ...
+
+
+@attrs.define(eq=False)
+class SlowLine(Sent):
+    """A connection that sends a fixed number of bytes in each second, and gets no answer."""
+
+    bytes_a_second: int = 0
+
+    async def carry(self) -> None:
+        while True:
+            await anyio.sleep(1)
+            self.unsent = max(0, self.unsent - self.bytes_a_second)

@@ -1,0 +1,68 @@
+"""Callers share the lookups of the directories above their files, but get no answer from before their question."""
+
+import errno
+
+import anyio
+import pytest
+
+from tests.support.protocol.path_hints import A, B, count_messages, make, way
+from tests.support.protocol.simulated import CALL, fails
+from tests.support.protocol.wired import wired
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Graph, Loc, ReplyFuture
+from volgraph.translators import Memory
+from volgraph.translators.protocol.wire import handshake
+
+pytestmark = [pytest.mark.anyio, pytest.mark.both_loops, pytest.mark.parametrize("anyio_backend", ["asyncio"])]
+
+TO_B = way((A, b"a"), (NULL_GFID, b"b"))
+
+
+class Slow(Memory):
+    """Answers a lookup as of the moment when it comes, but late."""
+
+    gate = None
+    asked = 0
+
+    async def lookup(self, call, loc):
+        reply = await super().lookup(call, loc)
+        self.asked += 1
+        if self.gate is not None:
+            await self.gate
+        return reply
+
+
+@pytest.fixture
+async def served(monkeypatch):
+    """A client over a real socket, which takes its server for a brick of GlusterFS."""
+    monkeypatch.setattr(handshake.Limits, "from_options", lambda answered: handshake.Limits())
+    brick = Slow("brick")
+    async with Graph(wired(brick)) as graph:
+        assert await graph.up(10)
+        await make(graph.top, way((A, b"a"), (B, b"b")))
+        yield graph.top.client, brick
+
+
+async def test_one_lookup_of_a_directory_serves_all_callers_of_one_user(served, monkeypatch):
+    client, _ = served
+    sent = count_messages(monkeypatch)
+    coming = [client.lookup_along(CALL, TO_B) for _ in range(5)]
+    assert len(sent) == 1 + 5
+    coming.append(client.lookup_along(Call(uid=4711), TO_B))
+    assert len(sent) == 2 + 6
+    assert [(await each).iatt.gfid for each in coming] == [B] * 6
+
+
+async def test_a_lookup_that_has_left_is_not_shared(served):
+    client, brick = served
+    brick.gate, brick.asked = ReplyFuture(), 0
+    earlier = client.lookup_along(CALL, TO_B)
+    with anyio.fail_after(10):
+        while brick.asked < 2:  # noqa: ASYNC110
+            await anyio.sleep(0.001)
+    await brick.rename(CALL, Loc(A, ROOT_GFID, b"a"), Loc(parent=ROOT_GFID, name=b"moved"))
+    client.stat(CALL, Loc(A))  # other messages wait for the end of this turn
+    later = client.lookup_along(CALL, TO_B)
+    brick.gate.resolve(None)
+    assert (await earlier).iatt.gfid == B
+    with fails(errno.ESTALE):
+        await later

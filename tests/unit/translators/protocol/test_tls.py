@@ -1,0 +1,180 @@
+"""TLS: who gets in, who is cut off, and that nothing else changes."""
+
+import os
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import anyio
+import attrs
+import pytest
+
+import volgraph
+from tests.support.protocol.authority import Authority
+from volgraph.fetching import fetched
+from volgraph.graph import Graph, State
+from volgraph.translators import Client, Memory, Server
+
+pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
+HERE = "IP:127.0.0.1"
+
+
+@pytest.fixture(scope="module")
+def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+    authority = Authority(tmp_path_factory.mktemp("certificates"))
+    authority.signed("server", HERE)
+    authority.signed("client")
+    return authority
+
+
+def fields(options: dict[str, str]) -> dict[str, object]:
+    """As the attributes of a node made in Python."""
+    return {f"ssl_{key.replace('-', '_')}": value if key != "enabled" else True for key, value in options.items()}
+
+
+@asynccontextmanager
+async def serving(options: dict[str, str], **more: object) -> AsyncIterator[Server]:
+    server = Server("server", [Memory("brick")], listen_port=0, **{"auth": {"brick": "*"}, **fields(options), **more})
+    async with Graph(server):
+        yield server
+
+
+def client(server: Server, options: dict[str, str], **more: object) -> Client:
+    where = {"remote_host": "127.0.0.1", "remote_port": server.port, "remote_subvolume": "brick"}
+    return Client("far", **{**where, **fields(options), **more})
+
+
+async def reason(client: Client) -> str:
+    """Why a client does not get in."""
+    async with Graph(client) as graph:
+        await graph.heard_from_top(10)
+        assert client.state is State.DOWN
+        return client.down_reason
+
+
+async def test_everything_works_through_tls(authority: Authority) -> None:
+    data = os.urandom(3 << 20)
+    async with serving(authority.options("server")) as server:
+        async with volgraph.open(client(server, authority.options("client"))) as volume:
+            async with anyio.create_task_group() as group:
+                for number in range(8):
+                    group.start_soon(volume.write_bytes, f"/{number}", data)
+            assert {await volume.read_bytes(f"/{number}") == data for number in range(8)} == {True}
+            assert server.clients == 1
+        for _ in range(100):
+            if not server.clients:
+                break
+            await anyio.sleep(0.05)
+        assert not server.clients
+
+
+@pytest.mark.parametrize("secure", [False, True], ids=["plain", "TLS"])
+async def test_a_server_that_is_just_being_killed_is_no_matter_of_tls(authority: Authority, secure: bool) -> None:
+    """It takes one more connection, and closes it."""
+    with socket.create_server(("127.0.0.1", 0)) as dying:
+
+        def die() -> None:
+            taken, _ = dying.accept()
+            dying.close()
+            taken.close()
+
+        where = {"remote_host": "127.0.0.1", "remote_port": dying.getsockname()[1], "remote_subvolume": "brick"}
+        far = Client("far", **where, **fields(authority.options("client") if secure else {}))
+        async with anyio.create_task_group() as group:
+            group.start_soon(anyio.to_thread.run_sync, die)
+            assert (await reason(far)).endswith(": Connection refused")
+        assert far.way_back.startswith("start the server on 127.0.0.1")
+
+
+async def test_a_server_with_tls_takes_no_plain_text(authority: Authority) -> None:
+    async with serving(authority.options("server")) as server:
+        plain_client = client(server, {})
+        assert "closes the connection at the first call" in await reason(plain_client)
+        assert plain_client.way_back == ("perhaps it wants TLS: turn on transport.socket.ssl-enabled in the spec")
+        with pytest.raises(OSError, match="Perhaps it wants TLS, over which no spec is fetched: copy the file"):
+            await fetched(f"gluster://127.0.0.1:{server.port}/photos", wait=5)
+        with socket.create_connection(("127.0.0.1", server.port)) as plain:
+            plain.sendall(b"\x80\0\0\x28" + bytes(40))
+            plain.settimeout(5)
+            answer = await anyio.to_thread.run_sync(_all_of, plain)
+        assert not answer.startswith(b"\x80")
+
+
+def _all_of(plain: socket.socket) -> bytes:
+    received = b""
+    try:
+        while data := plain.recv(4096):
+            received += data
+    except ConnectionError:
+        pass
+    return received
+
+
+async def test_a_client_with_tls_sends_nothing_to_a_server_without(authority: Authority) -> None:
+    async with serving({}) as server:
+        secure = client(server, authority.options("client"), username="anna", password="secret")
+        assert "closes the connection when TLS begins" in await reason(secure)
+        assert secure.way_back == (
+            "perhaps it speaks no TLS: turn off transport.socket.ssl-enabled in the spec or on there"
+        )
+        assert not server.clients
+
+
+@pytest.mark.parametrize("encrypted", [True, False])
+async def test_a_server_that_takes_the_connection_and_says_nothing_hangs(authority: Authority, encrypted: bool) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as stopped:  # the kernel takes the connection of a stopped process, too
+        where = {"remote_host": "127.0.0.1", "remote_port": stopped.getsockname()[1], "remote_subvolume": "brick"}
+        options = fields(authority.options("client")) if encrypted else {}
+        far = Client("far", **where, **options, ping_timeout=0.5)
+        assert "no answer in time" in await reason(far)
+        assert far.way_back == "the server on 127.0.0.1 hangs"
+
+
+async def test_a_certificate_must_be_for_the_host(authority: Authority) -> None:
+    options = authority.signed("elsewhere", "DNS:elsewhere.example")
+    async with serving(options) as server:
+        assert "not valid for '127.0.0.1'" in await reason(client(server, authority.options("client")))
+        async with volgraph.open(client(server, authority.options("client"), ssl_check_host=False)) as volume:
+            await volume.mkdir("/d")
+
+
+async def test_strangers_get_in_on_neither_side(
+    authority: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    stranger = Authority(tmp_path, "other")
+    stranger.signed("server", HERE)
+    mixed = {**stranger.signed("client"), "ca-list": authority.options("client")["ca-list"]}
+    async with serving(authority.options("server")) as server:
+        assert "certificate of the peer is refused" in await reason(client(server, stranger.options("client")))
+        assert "TLS: " in await reason(refused := client(server, mixed))
+        assert refused.way_back.endswith(f"this client is refused by the server: put a new one at {mixed['own-cert']}")
+        assert not server.clients
+    assert "may not attach: TLS: the certificate of the peer is refused: unable to get local issuer" in caplog.text
+
+
+async def test_the_name_in_a_certificate_can_be_asked_for(authority: Authority) -> None:
+    authority.signed("anna")
+    async with serving(authority.options("server"), auth={}, ssl_allow={"brick": "anna"}) as server:
+        async with volgraph.open(client(server, authority.options("anna"))) as volume:
+            await volume.mkdir("/d")
+        assert "does not name the certificate of 'client'" in await reason(client(server, authority.options("client")))
+
+
+async def test_a_file_that_is_missing_is_named(authority: Authority, tmp_path: Path) -> None:
+    options = {**authority.options("client"), "private-key": str(tmp_path / "none.key")}
+    with pytest.raises(FileNotFoundError, match=r"none.key"):
+        async with volgraph.open(Client("far", remote_host="127.0.0.1", remote_subvolume="b", **fields(options))):
+            pass
+    options = {**authority.options("client"), "ca-list": authority.options("client")["private-key"]}
+    with pytest.raises(OSError, match=r"TLS cannot use transport.socket.ssl-ca-list.*client.key"):
+        async with volgraph.open(Client("far", remote_host="127.0.0.1", remote_subvolume="b", **fields(options))):
+            pass
+
+
+def test_a_password_in_the_clear_is_warned_of() -> None:
+    far = Client("far", remote_host="nas", remote_subvolume="b", username="anna", password="secret")
+    assert "the password goes over the network as it is" in far.warnings()[0]
+    assert not Client("far", remote_host="nas", remote_subvolume="b").warnings()
+    assert not attrs.evolve(far, remote_host="127.0.0.1").warnings()
+    assert not any("password" in told for told in attrs.evolve(far, ssl_enabled=True).warnings())

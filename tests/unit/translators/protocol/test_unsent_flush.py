@@ -1,0 +1,89 @@
+"""A client sends no flush that would do nothing. In virtual time."""
+
+import errno
+
+import anyio
+import pytest
+
+import volgraph
+from tests.support.protocol.path_hints import record_messages
+from tests.support.protocol.simulated import CALL, fails, in_a_world, made
+from volgraph import testing
+from volgraph.graph import Call, Fd, Flock, Graph, LockCommand, Translator
+from volgraph.translators import Afr, Client, Memory, Server
+
+
+def test_a_flush_is_sent_once_the_client_has_asked_for_a_lock(monkeypatch):
+    async def test(world):
+        async with world.connected() as (_, client), world.connected("other") as (_, other):
+            fd = await made(client)
+            sent = record_messages(monkeypatch)
+            await client.flush(CALL, fd)
+            assert sent == []
+
+            await client.lk(CALL, Fd(fd.gfid), LockCommand.SET, Flock())
+            with fails(errno.EAGAIN):
+                await other.lk(Call(lk_owner=b"other"), Fd(fd.gfid), LockCommand.SET, Flock())
+            await client.flush(CALL, fd)
+            await other.lk(Call(lk_owner=b"other"), Fd(fd.gfid), LockCommand.SET, Flock())
+
+    in_a_world(test, "asyncio")
+
+
+def test_a_flush_fails_while_the_server_is_away():
+    async def test(world):
+        async with world.connected() as (_, client):
+            fd = await made(client)
+            world.cut()
+            await anyio.sleep(1)
+            with fails(errno.ENOTCONN):
+                await client.flush(CALL, fd)
+
+    in_a_world(test, "asyncio")
+
+
+class WritesBack(Translator):
+    async def flush(self, call, fd):
+        raise OSError(errno.ENOSPC, "written back too late")
+
+
+class SeesAll(Translator):
+    def relay(self, fop, *args, **kwargs):
+        return getattr(self.child, fop.__name__)(*args, **kwargs)
+
+
+class Brick(Memory):
+    async def flush(self, call, fd):
+        raise OSError(errno.ENOSPC, "written back too late")
+
+
+class Plain(Translator):
+    pass
+
+
+@pytest.mark.parametrize(
+    "volume",
+    [lambda: Plain("v", [WritesBack("w", [Memory("m")])]), lambda: Brick("v")],
+    ids=["translator", "brick"],
+)
+def test_the_error_of_a_served_flush_reaches_the_program(volume):
+    async def main():
+        network = testing.SimNetwork(1)
+        server = Server("server", [volume()], listen_port=1, auth={"v": "*"})
+        client = Client("client", remote_host="server", remote_port=1, remote_subvolume="v")
+        async with (
+            Graph(server, testing.simulated(1, "server", network)),
+            volgraph.open(client, seams=testing.simulated(1, "client", network), wait=100) as vol,
+        ):
+            file = await vol.open("/f", "xb")
+            await file.write(b"x")
+            with fails(errno.ENOSPC):
+                await file.close()
+
+    testing.run(main, seed=1)
+
+
+def test_which_volumes_do_nothing_at_a_flush():
+    assert Plain("v", [Memory("m")]).flush_only_unlocks
+    assert not SeesAll("v", [Memory("m")]).flush_only_unlocks
+    assert not Afr("v", [Memory("a"), Memory("b")]).flush_only_unlocks

@@ -1,0 +1,212 @@
+"""A whole path is looked up by one message to each server. In virtual time, and on a real brick."""
+
+import errno
+import random
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+
+import volgraph
+from tests.support.protocol.path_hints import OTHER, A, B, count_messages, make, served, way
+from tests.support.protocol.simulated import CALL, RawPeer, World, both_backends, fails, in_a_world
+from volgraph import testing
+from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Call, ChildDown, ChildUp, Gfid, Graph, Loc, fail
+from volgraph.translators import Afr, Memory, Posix
+from volgraph.translators.protocol.wire import handshake, rpc
+from volgraph.translators.protocol.wire.procedures import BY_FOP
+from volgraph.translators.protocol.wire.rpc import Accept
+from volgraph.translators.protocol.wire.ways import PLACES_MAX, WAY_KEY, decode_way, encode_way
+
+
+@both_backends
+def test_the_server_looks_whether_the_way_still_leads_there(backend: str) -> None:
+    async def test(world: World) -> None:
+        async with world.connected() as (_, client):
+            await make(client, way((A, b"a"), (B, b"b")))
+
+            async def found(*places: tuple[Gfid, bytes]) -> Gfid:
+                return (await client.lookup_along(CALL, way(*places))).iatt.gfid
+
+            assert await found((A, b"a"), (NULL_GFID, b"b")) == B
+            with fails(errno.ENOENT):
+                await found((A, b"a"), (B, b"b"), (NULL_GFID, b"free"))
+            for stale in (A, b"elsewhere"), (OTHER, b"a"), (B, b"a"):
+                with fails(errno.ESTALE):
+                    await found(stale, (NULL_GFID, b"b"))
+            await client.rename(CALL, Loc(A, ROOT_GFID, b"a"), Loc(parent=ROOT_GFID, name=b"moved"))
+            with fails(errno.ESTALE):
+                await found((A, b"a"), (NULL_GFID, b"b"))
+            assert await found((A, b"moved"), (NULL_GFID, b"b")) == B
+
+    in_a_world(test, backend)
+
+
+def test_a_way_comes_through_the_wire_as_it_was() -> None:
+    for long in (way((A, b"a"), (B, b"b\xff")), way(*[(OTHER, b"x")] * PLACES_MAX)):
+        assert decode_way(encode_way(long), long[-1]) == long
+
+
+ENDS_IN_ROOT = Loc(parent=ROOT_GFID, name=b"f")
+
+
+@pytest.mark.parametrize(
+    "raw",
+    [
+        1,
+        b"short",
+        bytes(A),
+        A + b"/",
+        A + b"no slash",
+        A + b"../",
+        A + b"a\0b/",
+        encode_way(way((A, b"a"), (NULL_GFID, b"f"))),
+        (ROOT_GFID + b"a/") * PLACES_MAX,
+    ],
+    ids=["no bytes", "short", "no name", "empty", "no slash", "dots", "NUL", "to another place", "long"],
+)
+def test_a_way_that_cannot_be_read_is_refused(raw: Any) -> None:
+    async def test(world: World) -> None:
+        peer = await RawPeer(world.network).connect()
+        await peer.attach()
+        lookup = BY_FOP["lookup"]
+        body = lookup.encode_request([ENDS_IN_ROOT], lambda fd: -2, {WAY_KEY: raw})
+        assert await peer.call(rpc.FOPS_PROGRAM, 400, lookup.number, body) == (Accept.GARBAGE_ARGUMENTS, b"")
+
+    in_a_world(test, "asyncio")
+
+
+@pytest.mark.anyio
+@pytest.mark.both_loops
+async def test_each_directory_on_the_way_checks_the_rights_of_the_caller(tmp_path: Path) -> None:
+    tmp_path.chmod(0o755)
+    async with Graph(Posix("brick", directory=str(tmp_path))) as graph:
+        brick, user = graph.top, Call(uid=4711, gid=4711)
+        await make(brick, way((A, b"a"), (B, b"b"), (OTHER, b"c")))
+        to_c = way((A, b"a"), (B, b"b"), (NULL_GFID, b"c"))
+        assert (await brick.lookup_along(user, to_c)).iatt.gfid == OTHER
+        tmp_path.joinpath("a").chmod(0o700)
+        with fails(errno.ESTALE):  # then the user looks up one name after the other, and is told which one is closed
+            await brick.lookup_along(user, to_c)
+        assert (await brick.lookup_along(Call(), to_c)).iatt.gfid == OTHER
+
+
+# --- a mirror of two servers ------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("knows_ways", [True, False], ids=["volgraph", "as GlusterFS"])
+def test_a_path_costs_one_message_to_each_copy(knows_ways: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Memory, "takes_glances", False)
+    if not knows_ways:
+        monkeypatch.setattr(handshake, "WAYS_KEY", "another-key")
+        monkeypatch.setattr(handshake.Limits, "from_options", lambda answered: handshake.Limits())
+
+    async def main() -> list[str]:
+        async with served(testing.SimNetwork(1), "client") as [vol]:
+            await vol.makedirs("/1/2/3")
+            await vol.write_bytes("/1/2/3/x", b"old")
+            await vol.stat("/1/2/3/x")
+            await anyio.sleep(10)
+            sent = count_messages(monkeypatch)
+            assert (await vol.stat("/1/2/3/x")).st_size == 3
+            assert not await vol.exists("/1/2/3/free")
+            return [*sent]  # more follow at the end of the program
+
+    assert testing.run(main, seed=1).value == (["way"] * 4 if knows_ways else ["name"] * 16)
+
+
+def test_a_copy_that_has_missed_a_move_leads_nobody_to_the_old_place(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The reader has both copies, and believes that both are good."""
+
+    async def main() -> None:
+        network = testing.SimNetwork(1)
+        async with served(network, "reader", "mover") as [reader, mover]:
+            await reader.makedirs("/a/b")
+            await reader.write_bytes("/a/b/x", b"old")
+            await reader.stat("/a/b/x")
+            await anyio.sleep(10)
+            network.partition("mover", "b")
+            await anyio.sleep(30)
+            await mover.rename("/a", "/moved")
+            await mover.mkdir("/a")
+            sent = count_messages(monkeypatch)
+            assert not await reader.exists("/a/b/x")
+            assert "way" in sent
+            assert await reader.read_bytes("/moved/b/x") == b"old"
+
+    testing.run(main, seed=1)
+
+
+def test_a_copy_that_is_known_to_have_missed_a_move_is_not_asked_for_the_way() -> None:
+    """Not even if the good copy fails just then: its answer alone would count."""
+
+    async def main() -> None:
+        good, stale = Memory("good"), Memory("stale")
+        mirror = Afr("mirror", [good, stale], self_heal_daemon=False)
+        async with volgraph.open(mirror, seams=testing.simulated(1)) as vol:
+            await vol.makedirs("/a/b")
+            old = way(
+                ((await mirror.lookup(CALL, Loc(parent=ROOT_GFID, name=b"a"))).iatt.gfid, b"a"), (NULL_GFID, b"b")
+            )
+            assert (await mirror.lookup_along(CALL, old)).iatt.is_dir
+            await anyio.sleep(10)  # by then the copies bear no marks
+            stale.rise(ChildDown(stale, "away"))
+            await vol.rename("/a", "/moved")
+            await anyio.sleep(10)
+            stale.rise(ChildUp(stale))
+            await mirror.lookup(CALL, ROOT_LOC)
+
+            def gone(*_: Any) -> Any:
+                raise fail(errno.ENOTCONN, "good")
+
+            good.__dict__ |= {"lookup": gone, "lookup_along": gone}
+            with fails(errno.ENOTCONN):
+                await mirror.lookup_along(CALL, old)
+
+    testing.run(main, seed=1)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_path_is_found_where_another_client_has_moved_its_folder(seed: int) -> None:
+    """One client moves a folder to and fro, and another looks for a file in it. Connections of both break meanwhile."""
+    found: list[bool] = []
+
+    async def main() -> None:
+        network, rng = testing.SimNetwork(seed), random.Random(seed)
+        async with served(network, "reader", "mover") as [reader, mover]:
+            await mover.makedirs("/p/here")
+            await mover.write_bytes("/p/here/x", b"x")
+            places, moves, over = ["here", "there"], 0, False
+
+            async def move() -> None:
+                nonlocal moves, over
+                for _ in range(40):
+                    await anyio.sleep(rng.random())
+                    moves += 1  # odd while a move is under way
+                    await mover.rename(f"/p/{places[0]}", f"/p/{places[1]}")
+                    places.reverse()
+                    moves += 1
+                over = True
+
+            async def cut() -> None:
+                while not over:
+                    await anyio.sleep(rng.random() * 5)
+                    network.cut("reader", rng.choice("ab"))
+
+            async with anyio.create_task_group() as group:
+                group.start_soon(move)
+                group.start_soon(cut)
+                while not over:
+                    before, name = moves, rng.choice(places)
+                    with suppress(OSError):
+                        there = await reader.exists(f"/p/{name}/x")
+                        if moves == before and not before % 2:
+                            assert there == (name == places[0])
+                            found.append(there)
+                    await anyio.sleep(rng.random() / 9)
+
+    testing.run(main, seed=seed)
+    assert found.count(True) > 20
+    assert found.count(False) > 20

@@ -1,0 +1,307 @@
+"""The record of changes that other copies missed: the same cases for each kind of brick, behind a server and below
+cluster/unify."""
+
+import errno
+import itertools
+import os
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import attrs
+import pytest
+
+from tests.support.protocol.wired import wired
+from tests.support.storage.bricks import MODES, fails
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, Removed, Renamed, Translator, XattropKind
+from volgraph.graph.missed import (
+    MISSED_KEY,
+    MOVED,
+    NOTHING,
+    PAGE_BYTES,
+    STOOD_KEY,
+    Missed,
+    Stood,
+    copy_tag,
+    ours,
+    pack,
+    page_of,
+    part_of,
+    unpack,
+)
+from volgraph.testing.contracts.fop_bench import FopBench, at
+from volgraph.translators import Memory, Posix, Unify
+from volgraph.translators.storage.memory import MemoryStore
+
+pytestmark = pytest.mark.anyio
+
+KEY_B, KEY_C = "trusted.afr.mirror-b", "trusted.afr.mirror-c"
+B, C = copy_tag(KEY_B), copy_tag(KEY_C)
+"""The copies that miss changes. B comes first in a record."""
+UP, DOWN, ZERO = b"\0\0\0\1" + bytes(8), b"\xff\xff\xff\xff" + bytes(8), bytes(12)
+ENTRY = 512
+"""Bytes; no entry takes so much of a page."""
+OLD, NEW = Stood(Gfid(b"o" * 16), 5, 7_000_000), Stood(Gfid(b"n" * 16), 6, 8_000_000)
+
+
+@attrs.define(eq=False)
+class Disk:
+    """The disk or the stores on which a brick of one kind is started, more than once."""
+
+    kind: str
+    folder: Path
+    stores: list[MemoryStore] = attrs.field(factory=lambda: [MemoryStore() for _ in range(3)])
+
+    def node(self) -> Translator:
+        if self.kind in MODES:
+            return Posix("brick", directory=str(self.folder), metadata=self.kind)
+        first, second, names = (Memory(f"brick{at}", store=store) for at, store in enumerate(self.stores))
+        if self.kind == "unify":
+            return Unify("all", [first, second], namespace=names)
+        return wired(first) if self.kind == "served" else first
+
+    @asynccontextmanager
+    async def brick(self) -> AsyncIterator["Hand"]:
+        node = self.node()
+        async with Graph(node) as graph:
+            assert await graph.up(10)
+            yield Hand(node)
+
+
+class Hand(FopBench):
+    """A brick, with the calls that replication makes for its record."""
+
+    async def count(self, gfid: Gfid, values: Mapping[str, bytes], *missed: Missed, uid: int = 0) -> None:
+        call = Call(uid=uid, xdata={MISSED_KEY: pack(missed)} if missed else None)
+        await self.top.xattrop(call, Loc(gfid), XattropKind.ADD_ARRAY, values)
+
+    async def pages(self, gfid: Gfid) -> list[bytes]:
+        pages: list[bytes] = []
+        last = None
+        while True:
+            call = Call(xdata={MISSED_KEY: page_of(gfid, last)})
+            page = (await self.top.getxattr(call, ROOT_LOC, MISSED_KEY)).values[MISSED_KEY]
+            if not page:
+                return pages
+            pages.append(page)
+            *_, last = unpack(page)
+
+    async def record(self, gfid: Gfid) -> list[Missed]:
+        return [entry for page in await self.pages(gfid) for entry in unpack(page)]
+
+    async def forget(self, gfid: Gfid, *copy: str) -> int:
+        """Forget entries, call by call. Returns the number of calls."""
+        for pieces in itertools.count(1):
+            with suppress(BlockingIOError):  # some entries are left
+                await self.top.removexattr(Call(xdata={MISSED_KEY: part_of(gfid, *copy)}), ROOT_LOC, MISSED_KEY)
+                return pieces
+        raise AssertionError
+
+
+@pytest.fixture(params=["memory", *MODES, "served", "unify"])
+def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Disk:
+    return Disk(request.param, tmp_path)
+
+
+async def test_the_first_that_is_said_of_a_name_and_a_copy_counts(disk: Disk) -> None:
+    async with disk.brick() as hand:
+        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"x", B, OLD))
+        await hand.count(ROOT_GFID, {KEY_B: UP, KEY_C: UP}, Missed(b"x", B, NEW), Missed(b"x", C, NEW))
+        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"a", B, NOTHING))
+
+        assert await hand.record(ROOT_GFID) == [Missed(b"a", B, NOTHING), Missed(b"x", B, OLD), Missed(b"x", C, NEW)]
+
+
+async def test_what_a_copy_holds_of_our_own_work_replaces_what_a_file_held(disk: Disk) -> None:
+    """But it does not say at which name the copy has the file."""
+    async with disk.brick() as hand:
+        file = await hand.file(b"x")
+        for gfid, name in ((file, b""), (ROOT_GFID, b"x")):
+            await hand.count(gfid, {KEY_B: UP, KEY_C: UP}, Missed(name, B, OLD), Missed(name, C, OLD))
+            await hand.count(gfid, {KEY_B: ZERO}, Missed(name, B, ours(NEW.gfid)), Missed(name, C, NEW))
+            await hand.count(gfid, {KEY_B: UP}, Missed(name, B, NEW))
+
+        assert await hand.record(file) == [Missed(b"", B, ours(NEW.gfid)), Missed(b"", C, OLD)]
+        assert await hand.record(ROOT_GFID) == [Missed(b"x", B, OLD), Missed(b"x", C, OLD)]
+
+
+async def test_a_removed_file_is_recorded_by_itself_if_its_place_on_the_copy_is_not_known(disk: Disk) -> None:
+    """The copy has missed an earlier change of the name."""
+    async with disk.brick() as hand:
+        files = {name: await hand.file(name) for name in (b"x", b"y", b"stays")}
+        last = {name: Stood(gfid, 9, 9_000_000) for name, gfid in files.items()}
+        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"x", B, NOTHING), Missed(b"stays", B, NOTHING))
+        for name in (b"x", b"y"):
+            await hand.top.unlink(Call(), at(ROOT_GFID, name))
+        await hand.count(ROOT_GFID, {KEY_B: UP}, *(Missed(name, B, stood) for name, stood in last.items()))
+    async with disk.brick() as hand:
+        own = {name: await hand.record(gfid) for name, gfid in files.items()}
+        assert own == {b"x": [Missed(b"", B, last[b"x"])], b"y": [], b"stays": []}
+
+        for change in (DOWN, DOWN, UP):  # the copy was healed, and misses something again
+            await hand.count(ROOT_GFID, {KEY_B: change})
+        assert await hand.record(files[b"x"]) == []
+
+
+async def test_what_is_left_from_before_a_copy_was_healed_counts_no_more(disk: Disk) -> None:
+    async with disk.brick() as hand:
+        await hand.count(ROOT_GFID, {KEY_B: UP, KEY_C: UP}, Missed(b"x", B, OLD), Missed(b"x", C, OLD))
+        await hand.count(ROOT_GFID, {"trusted.afr.dirty": UP})
+        assert len(await hand.record(ROOT_GFID)) == 2
+        await hand.count(ROOT_GFID, {KEY_B: DOWN})
+        assert await hand.record(ROOT_GFID) == [Missed(b"x", C, OLD)]
+
+        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"x", B, NEW), Missed(b"y", B, NEW))
+        assert await hand.record(ROOT_GFID) == [Missed(b"x", B, NEW), Missed(b"x", C, OLD), Missed(b"y", B, NEW)]
+
+        await hand.count(ROOT_GFID, {KEY_B: DOWN, KEY_C: DOWN})
+        await hand.count(ROOT_GFID, {KEY_C: UP})
+        assert await hand.record(ROOT_GFID) == []
+
+
+async def test_a_count_that_is_refused_forgets_and_records_nothing(disk: Disk) -> None:
+    async with disk.brick() as hand:
+        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"x", B, OLD))
+        with fails(errno.EOVERFLOW):
+            await hand.count(ROOT_GFID, {KEY_C: DOWN, KEY_B: DOWN}, Missed(b"y", C, NEW))
+        assert await hand.record(ROOT_GFID) == [Missed(b"x", B, OLD)]
+
+
+async def test_the_record_of_a_directory_outlives_it(disk: Disk) -> None:
+    async with disk.brick() as hand:
+        directory = await hand.directory(b"d")
+        await hand.count(directory, {KEY_B: UP}, Missed(b"x", B, OLD))
+        await hand.top.rmdir(Call(), at(ROOT_GFID, b"d"))
+        assert await hand.record(directory) == [Missed(b"x", B, OLD)]
+    async with disk.brick() as hand:
+        assert await hand.record(directory) == [Missed(b"x", B, OLD)]
+        await hand.forget(directory)
+        assert await hand.record(directory) == []
+
+
+async def test_what_a_file_held_is_known_as_long_as_it_has_a_name(disk: Disk) -> None:
+    async with disk.brick() as hand:
+        files = [await hand.file(name) for name in (b"unlinked", b"replaced", b"open", b"stays")]
+        for file in files:
+            await hand.count(file, {KEY_B: UP}, Missed(b"", B, OLD))
+        await hand.top.link(Call(), Loc(files[0]), at(ROOT_GFID, b"second"))
+        await hand.top.unlink(Call(), at(ROOT_GFID, b"unlinked"))
+        assert await hand.record(files[0]) == [Missed(b"", B, OLD)]
+
+        await hand.top.unlink(Call(), at(ROOT_GFID, b"second"))
+        await hand.file(b"new")
+        await hand.top.rename(Call(), at(ROOT_GFID, b"new"), at(ROOT_GFID, b"replaced"))
+        fd = Fd(files[2], os.O_RDWR)
+        await hand.top.open(Call(), Loc(files[2]), os.O_RDWR, fd)
+        await hand.top.unlink(Call(), at(ROOT_GFID, b"open"))
+        call = Call(xdata={MISSED_KEY: pack([Missed(b"", C, OLD)])})
+        await hand.top.fxattrop(call, fd, XattropKind.ADD_ARRAY, {KEY_C: UP})
+        hand.top.release(fd)
+        assert [await hand.record(file) for file in files] == [[], [], [], [Missed(b"", B, OLD)]]
+    async with disk.brick() as hand:
+        assert [await hand.record(file) for file in files] == [[], [], [], [Missed(b"", B, OLD)]]
+
+
+async def test_an_open_file_is_counted_with_what_it_held(disk: Disk) -> None:
+    async with disk.brick() as hand:
+        fd = await hand.created(b"f")
+        call = Call(xdata={MISSED_KEY: pack([Missed(b"", B, OLD)])})
+        await hand.top.fxattrop(call, fd, XattropKind.ADD_ARRAY, {KEY_B: UP})
+        assert await hand.record(fd.gfid) == [Missed(b"", B, OLD)]
+        hand.close(fd)
+
+
+async def test_any_name_can_be_missed_and_what_is_none_is_passed_over(disk: Disk) -> None:
+    names = sorted([b"\n", b"n" * 255, b"\xff\xfe", b"a,b:c", b" "])
+    sound = [Missed(name, B, OLD) for name in names]
+    other = [Missed(name, B, OLD) for name in (b"..", b".", b"../x", b"a/b", b"\0", b"n" * 256)]
+    other += [Missed(b"x", copy, OLD) for copy in ("", "../../../x", "a,b:c", B + "0", B.upper() + "\u0666")]
+    async with disk.brick() as hand:
+        await hand.count(ROOT_GFID, {KEY_B: UP}, *other, *sound)
+        assert await hand.record(ROOT_GFID) == sound
+        await hand.top.xattrop(Call(xdata={MISSED_KEY: 7}), ROOT_LOC, XattropKind.ADD_ARRAY, {KEY_B: UP})
+    async with disk.brick() as hand:
+        assert await hand.record(ROOT_GFID) == sound
+
+
+async def test_a_long_record_is_read_in_pages_and_forgotten_for_each_copy(disk: Disk) -> None:
+    wanted = [Missed(b"%05d" % number, copy, OLD) for number in range(2100) for copy in (B, C)]
+    async with disk.brick() as hand:
+        await hand.count(ROOT_GFID, {KEY_B: UP, KEY_C: UP}, *wanted)
+        pages = await hand.pages(ROOT_GFID)
+        assert [entry for page in pages for entry in unpack(page)] == wanted
+        assert len(pages) > 2
+        assert max(map(len, pages)) < PAGE_BYTES + ENTRY
+        assert all(len(list(unpack(page))) % 2 == 0 for page in pages), "all that is said of a name is on one page"
+
+        assert await hand.forget(ROOT_GFID, B) > 1, "others wait all that time"
+        assert await hand.record(ROOT_GFID) == [entry for entry in wanted if entry.copy == C]
+        await hand.forget(ROOT_GFID, C)
+        assert await hand.record(ROOT_GFID) == []
+        await hand.forget(ROOT_GFID, C)
+
+
+async def test_a_page_read_after_a_change_has_the_change(disk: Disk) -> None:
+    async with disk.brick() as hand:
+        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"a", B, OLD))
+        [first] = await hand.record(ROOT_GFID)
+        await hand.top.getxattr(Call(xdata={MISSED_KEY: page_of(ROOT_GFID)}), ROOT_LOC, MISSED_KEY)
+        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"b", B, OLD))
+        call = Call(xdata={MISSED_KEY: page_of(ROOT_GFID, first)})
+        page = (await hand.top.getxattr(call, ROOT_LOC, MISSED_KEY)).values[MISSED_KEY]
+        assert list(unpack(page)) == [Missed(b"b", B, OLD)]
+
+
+async def test_for_others_than_the_system_there_is_no_record(disk: Disk) -> None:
+    async with disk.brick() as hand:
+        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"x", B, OLD))
+        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"y", B, OLD), uid=1000)
+        assert await hand.record(ROOT_GFID) == [Missed(b"x", B, OLD)]
+
+        asking = {MISSED_KEY: page_of(ROOT_GFID)}
+        for call, loc in (
+            (Call(uid=1000, xdata=asking), ROOT_LOC),
+            (Call(), ROOT_LOC),
+            (Call(xdata=asking), Loc(await hand.directory(b"d"))),
+        ):
+            with fails(errno.ENODATA):
+                await hand.top.getxattr(call, loc, MISSED_KEY)
+        with pytest.raises(OSError):
+            await hand.top.removexattr(Call(uid=1000, xdata=asking), ROOT_LOC, MISSED_KEY)
+        with fails(errno.EINVAL):
+            await hand.top.getxattr(Call(xdata={MISSED_KEY: b"short"}), ROOT_LOC, MISSED_KEY)
+        assert MISSED_KEY not in (await hand.top.getxattr(Call(), ROOT_LOC, None)).values
+        assert await hand.record(ROOT_GFID) == [Missed(b"x", B, OLD)]
+
+
+async def test_a_caller_that_removes_or_replaces_an_object_is_told_what_it_was(disk: Disk) -> None:
+    asking = Call(xdata={STOOD_KEY: 1})
+    async with disk.brick() as hand:
+        names = (b"unlinked", b"replaced", b"moved")
+        for name in names:
+            await hand.file(name, name)
+        directories = [await hand.directory(name) for name in (b"removed", b"under", b"over")]
+        attributes = [(await hand.top.lookup(Call(), at(ROOT_GFID, name))).iatt for name in names]
+        unlinked, replaced, moved = (Stood.from_text(Stood.of(iatt).text) for iatt in attributes)
+        await hand.count(unlinked.gfid, {KEY_B: UP}, Missed(b"", B, OLD))
+
+        reply: Removed | Renamed = await hand.top.unlink(asking, at(ROOT_GFID, b"unlinked"))
+        assert told(reply) == [Missed(b"", "", unlinked), Missed(b"", B, OLD)]
+        reply = await hand.top.rename(asking, at(ROOT_GFID, b"moved"), at(ROOT_GFID, b"replaced"))
+        assert told(reply) == [Missed(b"", "", replaced), Missed(MOVED, "", moved)]
+        reply = await hand.top.rmdir(asking, at(ROOT_GFID, b"removed"))
+        assert told(reply) == [Missed(b"", "", Stood(directories[0]))]
+        reply = await hand.top.rename(asking, at(ROOT_GFID, b"over"), at(ROOT_GFID, b"under"))
+        assert told(reply) == [Missed(b"", "", Stood(directories[1])), Missed(MOVED, "", Stood(directories[2]))]
+
+        reply = await hand.top.rename(asking, at(ROOT_GFID, b"replaced"), at(ROOT_GFID, b"free"))
+        assert told(reply) == [Missed(MOVED, "", moved)]
+        reply = await hand.top.rename(asking, at(ROOT_GFID, b"free"), at(ROOT_GFID, b"free"))
+        assert told(reply) == [Missed(b"", "", moved), Missed(MOVED, "", moved)]  # silence would mean "anything"
+        reply = await hand.top.unlink(Call(), at(ROOT_GFID, b"free"))
+        assert not reply.xdata
+
+
+def told(reply: Removed | Renamed) -> list[Missed]:
+    assert reply.xdata is not None
+    return list(unpack(reply.xdata[STOOD_KEY]))

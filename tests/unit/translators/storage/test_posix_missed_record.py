@@ -1,0 +1,156 @@
+"""storage/posix: how the record of what other copies missed is kept on the disk."""
+
+import errno
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+import pytest
+
+from tests.proofs.power_loss.failing_disk import SickDisk
+from tests.support.storage.bricks import Hand, in_both_modes, running
+from tests.support.storage.crashes import killed, until
+from tests.support.storage.sick import seams_with
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Loc, XattropKind
+from volgraph.graph.missed import (
+    EVERY_COPY,
+    MISSED_KEY,
+    NOTHING,
+    UNKNOWN,
+    Missed,
+    Stood,
+    copy_tag,
+    pack,
+    page_of,
+    part_of,
+    unpack,
+)
+
+pytestmark = pytest.mark.anyio
+
+R = TypeVar("R")
+
+KEY_B, KEY_C = "trusted.afr.mirror-b", "trusted.afr.mirror-c"
+B, C = copy_tag(KEY_B), copy_tag(KEY_C)
+UP = b"\0\0\0\1" + bytes(8)
+OLD = Stood(ROOT_GFID, (1 << 28) - 1, 1_800_000_000_000_000_000)
+NEW = Stood(ROOT_GFID, 6, 8_000_000)
+NAMES = ".glusterfs/indices/entry-changes"
+
+
+async def count(hand: Hand, key: str, *missed: Missed) -> None:
+    await hand.brick.xattrop(Call(xdata={MISSED_KEY: pack(missed)}), ROOT_LOC, XattropKind.ADD_ARRAY, {key: UP})
+
+
+async def record(hand: Hand) -> list[Missed]:
+    call = Call(xdata={MISSED_KEY: page_of(ROOT_GFID)})
+    return list(unpack((await hand.brick.getxattr(call, ROOT_LOC, MISSED_KEY)).values[MISSED_KEY]))
+
+
+def texts(directory: Path) -> dict[str, str]:
+    folder = directory / NAMES / ROOT_GFID.text
+    return {name: os.readlink(folder / name) for name in os.listdir(folder)}
+
+
+@in_both_modes
+async def test_an_entry_is_a_symlink_that_ext4_keeps_in_its_inode(tmp_path: Path, mode: str) -> None:
+    async with running(tmp_path, mode) as hand:
+        file = await hand.file(b"f")
+        await count(hand, KEY_B, Missed(b"x", B, OLD), Missed(b"y", B, NOTHING))
+        assert texts(tmp_path) == {"x": f"{B}:{OLD.text}", "y": f"{B}:-"}
+        await count(hand, KEY_C, Missed(b"x", C, OLD), Missed(b"y", C, NEW))
+        assert texts(tmp_path) == {"x": f"{B}{C}:{OLD.text}", "y": f"{B}:-,{C}:{NEW.text}"}
+        assert max(map(len, texts(tmp_path).values())) < 60
+
+        call = Call(xdata={MISSED_KEY: pack([Missed(b"", B, OLD)])})
+        await hand.brick.xattrop(call, Loc(file), XattropKind.ADD_ARRAY, {KEY_B: UP})
+        contents = tmp_path / ".glusterfs/indices/volgraph-contents"
+        assert os.readlink(contents / file.text) == f"{B}:{OLD.text}"
+
+        await hand.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"f"))
+        await hand.brick.removexattr(Call(xdata={MISSED_KEY: part_of(ROOT_GFID, B)}), ROOT_LOC, MISSED_KEY)
+        await hand.brick.removexattr(Call(xdata={MISSED_KEY: part_of(ROOT_GFID, C)}), ROOT_LOC, MISSED_KEY)
+        assert os.listdir(contents) == os.listdir(tmp_path / NAMES) == []
+
+
+async def test_names_that_glusterfs_has_listed_were_missed_by_every_copy(tmp_path: Path) -> None:
+    async with running(tmp_path) as hand:
+        await count(hand, KEY_B)
+    folder = tmp_path / NAMES / ROOT_GFID.text
+    folder.mkdir(parents=True)
+    empty = tmp_path / NAMES / "entry-changes-5e0c7cd9-9b6d-4d11-8a0b-2f6d7a9c5b01"
+    empty.touch()
+    for name in (b"a", b"\n", b"n" * 255, b"\xff\xfe"):
+        os.link(empty, os.fsencode(folder) + b"/" + name)
+
+    async with running(tmp_path) as hand:
+        listed = [Missed(name, EVERY_COPY, UNKNOWN) for name in (b"\n", b"a", b"n" * 255, b"\xff\xfe")]
+        assert await record(hand) == listed
+        await count(hand, KEY_B, Missed(b"a", B, OLD))
+        assert await record(hand) == listed
+        await hand.brick.removexattr(Call(xdata={MISSED_KEY: part_of(ROOT_GFID)}), ROOT_LOC, MISSED_KEY)
+        assert os.listdir(tmp_path / NAMES) == [empty.name]
+
+
+@in_both_modes
+async def test_what_a_crash_has_left_of_the_record_is_swept_away(tmp_path: Path, mode: str) -> None:
+    contents = tmp_path / ".glusterfs/indices/volgraph-contents"
+    async with running(tmp_path, mode) as hand:
+        files = [await hand.file(b"stays"), await hand.file(b"goes")]
+        for file in files:
+            call = Call(xdata={MISSED_KEY: pack([Missed(b"", B, OLD)])})
+            await hand.brick.xattrop(call, Loc(file), XattropKind.ADD_ARRAY, {KEY_B: UP})
+        text = os.readlink(contents / files[1].text)
+        await hand.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"goes"))
+    os.symlink(text, contents / files[1].text)
+    os.symlink(text, tmp_path / ".glusterfs/volgraph.new/missed")
+    killed(tmp_path)
+    async with running(tmp_path, mode) as hand:
+        await until(lambda: hand.brick.brick.owner.swept)
+        assert len(os.listdir(contents)) == 2  # the copy that is behind may have the file under an old name
+        await hand.brick.removexattr(Call(), Loc(files[0]), KEY_B)
+    killed(tmp_path)
+    async with running(tmp_path, mode) as hand:
+        await until(lambda: hand.brick.brick.owner.swept)
+        assert os.listdir(contents) == [files[0].text]
+        assert os.listdir(tmp_path / ".glusterfs/volgraph.new") == []
+
+
+class FullDisk(SickDisk):
+    """Makes no symlink any more, nor folders for them."""
+
+    code = 0
+
+    def called(self, name: str, call: Callable[..., R], args: tuple[Any, ...], more: dict[str, Any]) -> R:
+        if self.code and name in ("symlink", "mkdir"):
+            raise OSError(self.code, os.strerror(self.code))
+        return super().called(name, call, args, more)
+
+
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EPERM])
+async def test_a_change_is_counted_though_there_is_no_room_to_say_what_it_was(tmp_path: Path, code: int) -> None:
+    disk = FullDisk()
+    async with running(tmp_path, seams=seams_with(disk)) as hand:
+        disk.code = code
+        await count(hand, KEY_B, Missed(b"x", B, OLD))
+        assert await record(hand) == []
+        disk.code = 0
+        await count(hand, KEY_B, Missed(b"x", B, OLD), Missed(b"y", B, NOTHING))
+        disk.code = code
+        await count(hand, KEY_C, Missed(b"x", C, OLD), Missed(b"y", B, OLD), Missed(b"z", B, OLD))
+        assert await record(hand) == [Missed(b"x", B, OLD)], "what stood there stands there no more"
+        disk.code = 0
+        for key, times in {KEY_B: 2, KEY_C: 1}.items():
+            assert (await hand.brick.getxattr(Call(), ROOT_LOC, key)).values[key][3] == times
+
+
+async def test_another_error_of_the_disk_fails_the_count(tmp_path: Path) -> None:
+    disk = FullDisk()
+    async with running(tmp_path, seams=seams_with(disk)) as hand:
+        disk.code = errno.EIO
+        with pytest.raises(OSError):
+            await count(hand, KEY_B, Missed(b"x", B, OLD))
+        disk.code = 0
+        with pytest.raises(OSError):
+            await hand.brick.getxattr(Call(), ROOT_LOC, KEY_B)

@@ -1,0 +1,169 @@
+"""storage/posix: its directory is missing, or its disk is mounted at the wrong place."""
+
+import errno
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import ROOT
+from tests.support.storage.bricks import in_both_modes, running
+from volgraph.graph.disk import Disk
+from volgraph.translators.storage.posix import missing
+from volgraph.translators.storage.posix.inner_copy import check_no_copy_inside
+from volgraph.translators.storage.posix.missing import make_on_empty_disk, way_back_of
+
+
+class WithMounts(Disk):
+    """Says that disks are mounted at these directories."""
+
+    def __init__(self, *points: Path) -> None:
+        self.points = points
+
+    def mounts(self) -> bytes:
+        return b"".join(b"40 22 8:17 / %b rw - ext4 /dev/sdb1 rw\n" % os.fsencode(point) for point in self.points)
+
+
+@pytest.fixture
+def usb(tmp_path: Path) -> Path:
+    """The mount point of a disk, beside other things."""
+    (tmp_path / "photos.vol").touch()
+    (tmp_path / "usb").mkdir()
+    return tmp_path / "usb"
+
+
+def test_the_mount_point_is_named_and_not_the_folder_on_the_disk(usb: Path) -> None:
+    for folder in ("photos", "backup/photos"):
+        wanted = f"mount the disk that holds the folder {folder} at {usb}"
+        assert way_back_of(WithMounts(), f"{usb}/{folder}") == wanted
+
+
+def test_a_mount_point_that_is_missing_itself(usb: Path) -> None:
+    usb.rmdir()
+
+    assert way_back_of(WithMounts(), str(usb)) == f"mount the disk at {usb}"
+
+
+def test_a_symlink_that_leads_to_a_disk(usb: Path) -> None:
+    (link := usb.parent / "link").symlink_to(usb / "photos")
+
+    assert way_back_of(WithMounts(), str(link)) == f"mount the disk that holds the folder photos at {usb}"
+
+
+@pytest.mark.parametrize(
+    ("directory", "point"),
+    [
+        ("/run/media/anna/USB B/photos", "/run/media/anna/USB B"),
+        ("/media/anna/USB/photos/new", "/media/anna/USB"),
+        ("/media/disk7/photos/new", ""),
+    ],
+)
+def test_a_desktop_makes_the_mount_point(directory: str, point: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(missing.pwd, "getpwnam", {"anna": 1}.__getitem__)
+    told = way_back_of(WithMounts(), directory)
+
+    assert not point or told.startswith(f"mount the disk that holds the folder {os.path.relpath(directory, point)} at")
+    assert told.endswith("; if it is elsewhere now, correct its directory in the spec") or not point
+
+
+def test_who_has_moved_everything_corrects_the_spec(usb: Path) -> None:
+    usb.rmdir()
+
+    told = way_back_of(WithMounts(), f"{usb}/photos")
+    assert (
+        told == "mount the disk so that this path is there; if it is elsewhere now, correct its directory in the spec"
+    )
+
+
+def test_the_folder_is_made_on_an_empty_disk_and_nowhere_else(usb: Path) -> None:
+    wanted = f"{usb}/backup/photos"
+    make_on_empty_disk(WithMounts(), wanted)
+    make_on_empty_disk(WithMounts(usb.parent), wanted)
+    assert os.listdir(usb) == []
+
+    (usb / "lost+found").mkdir()
+    assert way_back_of(WithMounts(usb), wanted).startswith(f"the disk at {usb} is empty")
+    make_on_empty_disk(WithMounts(usb), wanted)
+    assert os.path.isdir(wanted)
+
+
+def test_the_folder_is_not_made_beside_other_files(usb: Path) -> None:
+    (usb / "letters").mkdir()
+    make_on_empty_disk(WithMounts(usb), f"{usb}/photos")
+
+    assert os.listdir(usb) == ["letters"]
+    told = way_back_of(WithMounts(usb), f"{usb}/photos")
+    assert told == f"mount the disk at {usb}/photos, or mkdir it if {usb} is its new disk"
+
+
+@in_both_modes
+@pytest.mark.anyio
+async def test_a_directory_with_a_copy_in_a_folder_becomes_no_brick(mode: str, usb: Path) -> None:
+    (usb / "photos").mkdir()
+    async with running(usb / "photos", mode=mode):
+        pass
+    with pytest.raises(OSError, match=f"a copy is in its folder photos .name {usb}/photos in the spec") as caught:
+        async with running(usb, mode=mode):
+            pass
+
+    assert caught.value.errno == errno.ENODEV
+    assert os.listdir(usb) == ["photos"]
+
+
+@pytest.mark.parametrize("folder", ["photos", "backup/photos"])
+def test_a_disk_that_is_mounted_at_the_place_of_its_folder(folder: str, usb: Path) -> None:
+    place = usb / folder
+    handles = place / folder / ".glusterfs/00/00"
+    handles.mkdir(parents=True)
+    (handles / "00000000-0000-0000-0000-000000000001").symlink_to("../../..")
+    fd = os.open(place, os.O_RDONLY)
+    try:
+        with pytest.raises(OSError) as caught:
+            check_no_copy_inside(WithMounts(place), str(place), fd)
+    finally:
+        os.close(fd)
+
+    assert caught.value.strerror.endswith(f"(to mount it right: umount {place}; then mount that disk at {usb})")
+
+
+@pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="NOT RUN: needs root, and unshare")
+def test_a_mirror_of_two_real_disks_of_which_one_is_mounted_wrong_and_then_replaced(tmp_path: Path) -> None:
+    """In a mount namespace of its own."""
+    for name in ("a", "b", "disk", "new"):
+        (tmp_path / name).mkdir()
+    bricks = "".join(
+        f"volume {name}\n type storage/posix\n option directory {name}/photos\nend-volume\n" for name in "ab"
+    )
+    (tmp_path / "m.vol").write_text(f"{bricks}volume m\n type cluster/afr\n subvolumes a b\nend-volume\n")
+    (tmp_path / "f").write_text("precious")
+    volgraph = f"{sys.executable} -m volgraph"
+    script = f"""
+        mount -t tmpfs -o size=9M a a && mount -t tmpfs -o size=9M b disk && mount --bind disk b || exit 77
+        mkdir a/photos b/photos && {volgraph} cp f m.vol:/ || exit 1
+        umount b && mkdir b/photos && mount --bind disk b/photos || exit 77
+        {volgraph} heal --accept b m.vol && echo "accepted the wrong folder"
+        {volgraph} status m.vol
+        umount b/photos && mount --bind disk b && {volgraph} status --check m.vol && echo "all is well"
+        umount b && rmdir b/photos
+        {volgraph} heal --accept b m.vol && echo "accepted the mount point"; ls -A b
+        mount -t tmpfs -o size=9M new b || exit 77
+        {volgraph} heal m.vol
+        {volgraph} heal --accept b m.vol; cat b/photos/f
+    """
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    command = ["unshare", "-m", "sh", "-c", script]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    if done.returncode == 77 or "unshare" in done.stderr:
+        pytest.skip("NOT RUN: no mounts of one's own here")
+
+    right = f"umount {tmp_path}/b/photos"
+    assert f"b cannot be filled: {tmp_path}/b/photos: a copy is in its folder photos" in done.stderr
+    assert f"  {right}  " in done.stdout, done.stdout
+    assert "accepted" not in done.stdout
+    assert "all is well\n" in done.stdout
+    assert f"the disk at {tmp_path}/b is empty" in done.stdout
+    assert "heal --accept b m.vol  # if it is a new disk" in done.stdout
+    assert done.stdout.endswith("precious")

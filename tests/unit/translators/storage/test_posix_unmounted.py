@@ -1,0 +1,142 @@
+"""storage/posix: a new brick in the empty mount point of a disk that is not mounted."""
+
+import errno
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support import paths
+from tests.support.storage.bricks import running
+from volgraph.graph import Graph, State
+from volgraph.translators import Afr, Posix
+from volgraph.translators.storage.posix import unmounted
+from volgraph.translators.storage.posix.unmounted import missing_mount
+
+FSTAB = rb"""# <file system> <mount point> <type> <options> <dump> <pass>
+UUID=1 / ext4 errors=remount-ro 0 1
+UUID=2	/mnt/a	ext4	defaults	0	2
+UUID=3 /mnt/my\040photos/ ext4 defaults 0 2
+#UUID=4 /mnt/commented ext4 defaults 0 2
+UUID=5 none swap sw 0 0
+UUID=6 swap swap sw 0 0
+/mnt/incomplete
+"""
+ROOT = b"22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n"
+
+
+def mounted(point: str) -> bytes:
+    return ROOT + f"40 22 8:17 / {point} rw,relatime shared:2 - ext4 /dev/sdb1 rw\n".encode()
+
+
+@pytest.mark.parametrize(
+    ("directory", "table", "missing"),
+    [
+        ("/mnt/a", ROOT, "/mnt/a"),
+        ("/mnt/a/deep/brick", ROOT, "/mnt/a"),
+        ("/mnt/my photos/brick", ROOT, "/mnt/my photos"),
+        ("/mnt/a", mounted("/mnt/a"), ""),
+        ("/mnt/a/deep/brick", mounted("/mnt/a/deep"), ""),
+        ("/mnt/a/brick", mounted("/mnt"), "/mnt/a"),
+        ("/mnt/my photos", mounted(r"/mnt/my\040photos"), ""),
+        ("/mnt/ab", ROOT, ""),
+        ("/mnt/commented", ROOT, ""),
+        ("/mnt/incomplete", ROOT, ""),
+        ("/none", ROOT, ""),
+        ("/home/me/brick", b"", ""),
+    ],
+)
+def test_the_mount_point_that_fstab_names_and_that_is_not_mounted(directory: str, table: bytes, missing: str) -> None:
+    assert missing_mount(os.fsencode(directory), FSTAB, table) == os.fsencode(missing)
+
+
+@pytest.fixture
+def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """An empty mount point that fstab names."""
+    point = tmp_path / "disk"
+    point.mkdir()
+    (tmp_path / "fstab").write_text(f"UUID=1 {point} ext4 defaults 0 2\n")
+    monkeypatch.setattr(unmounted, "FSTAB", str(tmp_path / "fstab"))
+    return point
+
+
+@pytest.mark.anyio
+async def test_nothing_is_made_there_and_the_error_names_the_next_step(disk: Path) -> None:
+    with pytest.raises(OSError) as caught:
+        async with running(disk):
+            pass
+
+    assert caught.value.errno == errno.ENODEV
+    assert caught.value.strerror == f"{disk} is not mounted (to mount it: mount {disk})"
+    assert os.listdir(disk) == []
+
+
+@pytest.mark.anyio
+async def test_a_mirror_without_its_disks_is_down_and_begins_nothing_new(disk: Path, tmp_path: Path) -> None:
+    for name in ("a", "b"):
+        (disk / name).mkdir()
+    bricks = [Posix(name, directory=str(disk / name)) for name in ("a", "b")]
+    async with Graph(mirror := Afr("mirror", bricks)) as graph:
+        await graph.heard_from_all(5)
+        assert mirror.state is State.DOWN
+        for brick in bricks:
+            assert brick.down_reason.endswith(f": {disk} is not mounted (to mount it: mount {disk})")
+    assert [os.listdir(disk / name) for name in ("a", "b")] == [[], []]
+
+
+@pytest.mark.anyio
+async def test_to_make_a_missing_directory_is_advised_only_where_no_disk_can_belong(disk: Path, tmp_path: Path) -> None:
+    """Below an empty mount point, the files would go to the disk of the system."""
+    (tmp_path / "usb").mkdir()
+    places = {
+        "forgotten": f"at {tmp_path}/forgotten, or mkdir it",
+        "disk/a": f"that holds the folder a at {disk}",
+        "usb/a": f"that holds the folder a at {tmp_path}/usb",
+        "usb/none/a": f"that holds the folder none/a at {tmp_path}/usb",
+    }
+    bricks = [Posix(name.replace("/", "-"), directory=f"{tmp_path}/{name}") for name in places]
+    async with Graph(Afr("mirror", bricks)) as graph:
+        await graph.heard_from_all(5)
+        assert [brick.way_back for brick in bricks] == [f"mount the disk {where}" for where in places.values()]
+
+
+@pytest.mark.anyio
+async def test_a_brick_that_is_there_already_is_opened(disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """fstab may name a disk that was replaced by a plain directory long ago."""
+    with monkeypatch.context() as patch:
+        patch.setattr(unmounted, "FSTAB", "/nowhere/fstab")
+        async with running(disk) as hand:
+            await hand.file(b"f")
+    async with running(disk) as hand:
+        assert await hand.names() == [b"f"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="NOT RUN: needs root, and unshare")
+def test_a_mirror_of_two_real_disks_that_come_later(tmp_path: Path) -> None:
+    """In a mount namespace of its own, with an fstab of its own."""
+    for name in ("a", "b"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "fstab").write_text("".join(f"tmpfs {tmp_path}/{name} tmpfs size=9M 0 0\n" for name in ("a", "b")))
+    (tmp_path / "f").write_text("precious")
+    bricks = "".join(f"volume {name}\n type storage/posix\n option directory {name}\nend-volume\n" for name in "ab")
+    (tmp_path / "m.vol").write_text(f"{bricks}volume m\n type cluster/afr\n subvolumes a b\nend-volume\n")
+    volgraph = f"{sys.executable} -m volgraph"
+    script = f"""
+        mount --bind fstab /etc/fstab || exit 77
+        {volgraph} cp f m.vol:/ && echo "written to the disk of the system"
+        ls -A a b
+        mount {tmp_path}/a && mount {tmp_path}/b || exit 77
+        {volgraph} cp f m.vol:/ && {volgraph} cat m.vol:/f
+    """
+    environment = {**os.environ, "PYTHONPATH": str(paths.ROOT)}
+    command = ["unshare", "-m", "sh", "-c", script]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    if done.returncode == 77 or "unshare" in done.stderr:
+        pytest.skip("NOT RUN: no mounts of one's own here")
+
+    assert done.stdout == "a:\n\nb:\nprecious"
+    for name in ("a", "b"):
+        assert f"{tmp_path}/{name} is not mounted (to mount it: mount {tmp_path}/{name})" in done.stderr
