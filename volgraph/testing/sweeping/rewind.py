@@ -143,8 +143,7 @@ def _fill(cell: CellType, content: object) -> None:
     cell.cell_contents = content
 
 
-def _again(count: Any) -> Iterator[int]:
+def _again(count: Iterator[int]) -> Iterator[int]:
     """A new counter that continues from this one's present value."""
-    kind, start = count.__reduce__()
-    again: Iterator[int] = kind(*start)
-    return again
+    # Python 3.14 cannot copy a counter. Its repr, such as `count(7)` or `count(7, 2)`, is the only way to read it.
+    return itertools.count(*map(int, repr(count).removeprefix("count(").removesuffix(")").split(",")))
