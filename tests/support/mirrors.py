@@ -1,0 +1,25 @@
+"""Mirrors over directories and in memory, as graphs and as volfiles."""
+
+from pathlib import Path
+
+from volgraph.translators import Afr, Memory, Posix
+
+
+def disk_mirror(*directories, name="mirror", **options):
+    """Return an afr over one posix brick per directory. Each brick is named after its directory, which must exist."""
+    return Afr(name, [Posix(Path(each).name, directory=str(each)) for each in directories], **options)
+
+
+def memory_mirror(replicas="ab", name="mirror", **options):
+    """Return an afr over one memory brick per name in `replicas`."""
+    return Afr(name, [Memory(each) for each in replicas], **options)
+
+
+def mirror_volfile(*directories, name="mirror", options=()):
+    """Return the volfile of `disk_mirror`. `options` are lines of the afr, such as `"quorum-type auto"`."""
+    lines = []
+    for each in directories:
+        lines += [f"volume {Path(each).name}", "  type storage/posix", f"  option directory {each}", "end-volume"]
+    lines += [f"volume {name}", "  type cluster/afr", *(f"  option {option}" for option in options)]
+    lines += ["  subvolumes " + " ".join(Path(each).name for each in directories), "end-volume", ""]
+    return "\n".join(lines)
