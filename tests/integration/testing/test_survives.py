@@ -523,9 +523,12 @@ def write_whole(file, data, offset, flags):
         raise OSError("the disk is full")
 
 
-@pytest.mark.parametrize("flag", [os.RWF_DSYNC, os.RWF_SYNC])
-@pytest.mark.parametrize(("offset", "more"), [(2, 0), (-1, 0), (0, os.RWF_APPEND)])
-def test_a_write_that_syncs_saves_its_own_bytes_and_no_others(flag, offset, more):
+@pytest.mark.skipif(not hasattr(os, "RWF_APPEND"), reason="this build of Python has no pwritev2")
+@pytest.mark.parametrize("sync", ["RWF_DSYNC", "RWF_SYNC"])
+@pytest.mark.parametrize(("offset", "append"), [(2, False), (-1, False), (0, True)])
+def test_a_write_that_syncs_saves_its_own_bytes_and_no_others(sync, offset, append):
+    flag, more = getattr(os, sync), os.RWF_APPEND if append else 0
+
     def write(file, first=flag):
         write_whole(file, b"te", -1, first)
         write_whole(file, b"xt", offset, flag | more)
