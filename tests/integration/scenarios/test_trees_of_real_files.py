@@ -8,6 +8,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.cases import soak
 from tests.support.scenarios.brick_contents import contents
 from tests.support.scenarios.real_trees import LocalFiles, Plan, make_tree, plan
 from tests.support.scenarios.serving import Served
@@ -104,17 +105,25 @@ async def test_a_served_brick_is_killed_and_its_tree_heals(kind: str, tmp_path: 
 
 
 LOST = [
-    *(("mirror", lost) for lost in ("a", "b")),
-    *(("binary tree", lost) for lost in ("a", "d", "ac", "cd")),
-    *(("unify over mirrors", lost) for lost in ("a", "d", "m", "bcn")),
-    *(("mirror of unifies", lost) for lost in ("b", "c", "m", "n")),
+    soak("mirror", "a"),
+    ("mirror", "b"),
+    soak("binary tree", "a"),
+    soak("binary tree", "d"),  # CI loses one leaf of each shape in the test above
+    ("binary tree", "ac"),
+    ("binary tree", "cd"),
+    soak("unify over mirrors", "a"),
+    soak("unify over mirrors", "d"),
+    soak("unify over mirrors", "m"),
+    ("unify over mirrors", "bcn"),
+    soak("mirror of unifies", "b"),
+    ("mirror of unifies", "c"),
+    soak("mirror of unifies", "m"),
+    ("mirror of unifies", "n"),
 ]
 
 
 @pytest.mark.parametrize("anyio_backend", ["trio"])
-@pytest.mark.parametrize(
-    ("kind", "lost"), [*LOST[1::2], *(pytest.param(*each, marks=pytest.mark.soak) for each in LOST[::2])]
-)
+@pytest.mark.parametrize(("kind", "lost"), LOST)
 async def test_the_directories_of_some_bricks_are_away_for_a_while(kind: str, lost: str, tmp_path: Path) -> None:
     """As a disk that was not mounted: the volume is opened without it."""
     shape, expected = SHAPES[kind], Expected(tmp_path / "expected", FEW_FILES)

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cases import soak_except
 from tests.support.scenarios.histories import away, common, conflicts, files
 from tests.support.scenarios.moved_directories import AFTER, BEFORE, change, in_use, opened
 from tests.support.storage.bricks import MODES
-from tests.turns import by_turns
 from volgraph.graph.disk import Disk
 from volgraph.graph.errors import CopiesDiffer
 
@@ -21,24 +21,50 @@ def by_hand(disk, command):
     subprocess.run(["sh", "-ec", command], cwd=disk, check=True)
 
 
-SUCCESSORS = ["mkdir up/p; echo card >up/p/n", "echo card >up/p", "ln -s nowhere up/p", "mv other up/p"]
+SUCCESSORS = {
+    "new directory": "mkdir up/p; echo card >up/p/n",
+    "file": "echo card >up/p",
+    "symlink": "ln -s nowhere up/p",
+    "moved directory": "mv other up/p",
+}
 USES = {
     "removed": lambda vol: vol.rmtree("/up/p"),
     "written": lambda vol: vol.write_bytes("/up/p/f", b"another"),
     "written below": lambda vol: vol.write_bytes("/up/p/s/g", b"another"),
     "renamed": lambda vol: vol.rename("/up/p", "/renamed"),
 }
+# CI runs each successor with each use, with each place, on each replica, and with a running and a stopped client.
+REUSES = soak_except(
+    product(SUCCESSORS, USES, ["up/q", "q", "new/q"], "ab", [True, False]),
+    ci=[
+        ("new directory", "removed", "up/q", "a", True),
+        ("new directory", "removed", "q", "a", False),
+        ("new directory", "written", "q", "b", True),
+        ("new directory", "written", "new/q", "a", False),
+        ("new directory", "written below", "new/q", "a", True),
+        ("new directory", "renamed", "up/q", "b", False),
+        ("file", "removed", "new/q", "b", True),
+        ("file", "written", "up/q", "b", False),
+        ("file", "written below", "q", "a", False),
+        ("file", "renamed", "q", "a", True),
+        ("symlink", "removed", "q", "a", False),
+        ("symlink", "written", "new/q", "a", True),
+        ("symlink", "written below", "up/q", "b", True),
+        ("symlink", "renamed", "new/q", "b", False),
+        ("moved directory", "removed", "new/q", "b", False),
+        ("moved directory", "written", "q", "a", True),
+        ("moved directory", "written below", "up/q", "a", False),
+        ("moved directory", "renamed", "q", "b", True),
+    ],
+)
 
 
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize(
-    ("case", "how"), by_turns(product(SUCCESSORS, USES, ["up/q", "q", "new/q"]), [*product("ab", [True, False])])
-)
-def test_something_else_has_the_name_of_a_moved_folder(a, b, mode, case, how):
-    (successor, use, place), (name, is_running) = case, how
+@pytest.mark.parametrize(("successor", "use", "place", "name", "is_running"), REUSES)
+def test_something_else_has_the_name_of_a_moved_folder(a, b, mode, successor, use, place, name, is_running):
     with opened((a, b), mode) as vol:
         vol.mkdir("/other")
-    command = f"mkdir new; mv up/p {place}; {successor}"
+    command = f"mkdir new; mv up/p {place}; {SUCCESSORS[successor]}"
     with ExitStack() as stack:
         vol = in_use(stack, (a, b), mode, is_running, lambda: by_hand(a.with_name(name), command))
         with suppress(OSError):  # the path leads elsewhere now, or is in conflict
@@ -52,7 +78,7 @@ def test_something_else_has_the_name_of_a_moved_folder(a, b, mode, case, how):
 @pytest.mark.parametrize("mode", MODES)
 def test_the_new_folder_is_the_one_that_is_used(a, b, mode):
     with ExitStack() as stack:
-        vol = in_use(stack, (a, b), mode, False, lambda: by_hand(a, f"mv up/p q; {SUCCESSORS[0]}"))
+        vol = in_use(stack, (a, b), mode, False, lambda: by_hand(a, f"mv up/p q; {SUCCESSORS['new directory']}"))
         assert sorted(vol.listdir("/up/p")) == (["n"] if mode == "xattr" else ["f", "n", "s"])
 
 
@@ -69,7 +95,20 @@ MOVES = {
 
 @pytest.mark.parametrize("first", ["heal", "verify", "read"])
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize(("command", "name"), by_turns(MOVES, "ab"))
+@pytest.mark.parametrize(
+    ("command", "name"),
+    soak_except(
+        product(MOVES, "ab"),
+        ci=[
+            ("mv up/p ../out", "a"),
+            ("mv up ../out", "b"),
+            ("mv up/p ../out; cp -a ../out up/p", "a"),
+            ("mv up ../out; cp -a ../out up", "b"),
+            ("mv up/p ../out; mkdir up/p", "a"),
+            ("mkdir -p kept/s; mv up/p/f kept; mv up/p/s/* kept/s; rm -r up", "b"),
+        ],
+    ),
+)
 def test_a_heal_writes_at_the_path_and_not_into_what_was_moved(a, b, command, name, mode, first):
     disk = a.with_name(name)
     with ExitStack() as stack:

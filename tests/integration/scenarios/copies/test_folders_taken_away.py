@@ -9,10 +9,10 @@ from itertools import product
 import attrs
 import pytest
 
+from tests.support.cases import soak_except
 from tests.support.scenarios.histories import away, common, conflicts, files
 from tests.support.scenarios.moved_directories import AFTER, BEFORE, change, in_use, opened
 from tests.support.storage.bricks import MODES
-from tests.turns import by_turns
 from volgraph.graph import Call, Loc
 from volgraph.graph.errors import CopiesDiffer
 from volgraph.translators.cluster.afr.healing.healing import Run
@@ -36,17 +36,31 @@ def inside(disk):
     return disk / "old"
 
 
-WAYS = [
-    *product(["a", "b", "ab"], [outside, inside], [True]),
-    *product("ab", [outside], [False]),
+def with_ci_cases(cases, ci):
+    """Like `soak_except`, for cases that end with a metadata mode. Only root has the mode `xattr`."""
+    return soak_except(cases, ci=[case for case in ci if case[-1] in MODES])
+
+
+ON_ONE_REPLICA = [*product("ab", [outside, inside], [True], MODES), *product("ab", [outside], [False], MODES)]
+ON_ONE_REPLICA_IN_CI = [
+    ("a", outside, True, "xattr"),
+    ("a", inside, True, "sidecar"),
+    ("b", outside, True, "sidecar"),
+    ("b", inside, True, "xattr"),
+    ("a", outside, False, "xattr"),
+    ("b", outside, False, "sidecar"),
 ]
+ON_BOTH_REPLICAS = [*product(["ab"], [outside, inside], [True], MODES)]
+ON_BOTH_REPLICAS_IN_CI = [("ab", outside, True, "xattr"), ("ab", inside, True, "sidecar")]
 
 
 @pytest.mark.parametrize("is_running", [True, False])
 @pytest.mark.parametrize("heals_first", [False, True])
-@pytest.mark.parametrize(("way", "mode"), by_turns(WAYS, MODES))
-def test_what_was_taken_away_is_not_written(a, b, way, mode, heals_first, is_running, caplog):
-    names, to, leaves_a_copy = way
+@pytest.mark.parametrize(
+    ("names", "to", "leaves_a_copy", "mode"),
+    with_ci_cases(ON_ONE_REPLICA + ON_BOTH_REPLICAS, ci=ON_ONE_REPLICA_IN_CI + ON_BOTH_REPLICAS_IN_CI),
+)
+def test_what_was_taken_away_is_not_written(a, b, names, to, leaves_a_copy, mode, heals_first, is_running, caplog):
     changed = [disk for disk in (a, b) if disk.name in names]
     with ExitStack() as stack:
         vol = in_use(stack, (a, b), mode, is_running, partial(take_away, changed, to, leaves_a_copy))
@@ -75,9 +89,10 @@ def test_a_folder_is_copied_with_the_mark_of_a_change(a, b, name, mode):
 
 
 @pytest.mark.parametrize("looks", ["at once", "after a write", "by a heal", "never"])
-@pytest.mark.parametrize(("way", "mode"), by_turns([way for way in WAYS if way[0] != "ab"], MODES))
-def test_each_write_to_an_open_file_is_found_at_its_name_or_refused(a, b, way, mode, looks):
-    name, to, leaves_a_copy = way
+@pytest.mark.parametrize(
+    ("name", "to", "leaves_a_copy", "mode"), with_ci_cases(ON_ONE_REPLICA, ci=ON_ONE_REPLICA_IN_CI)
+)
+def test_each_write_to_an_open_file_is_found_at_its_name_or_refused(a, b, name, to, leaves_a_copy, mode, looks):
     written = b""
     with ExitStack() as stack:
         vol = in_use(stack, (a, b), mode, True, list)
@@ -123,7 +138,7 @@ def test_a_folder_that_is_renamed_on_a_disk_with_a_sidecar_is_another_one(a, b, 
 
 
 @pytest.mark.parametrize("discard", [False, True])
-@pytest.mark.parametrize(("name", "mode"), by_turns("ab", MODES))
+@pytest.mark.parametrize(("name", "mode"), with_ci_cases(product("ab", MODES), ci=[("a", "xattr"), ("b", "sidecar")]))
 def test_an_edit_of_the_copy_is_a_conflict_that_can_be_decided(a, b, name, mode, discard):
     disk = a.with_name(name)
     with ExitStack() as stack:
