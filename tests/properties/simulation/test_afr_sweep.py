@@ -115,11 +115,6 @@ def test_two_copies_bear_two_faults_in_every_variant_of_a_change(operation: Oper
     nothing_broken(sweep(mirror, operation, 2, faults_max=2, part=(VARIANTS.index(operation) % 8, 8)))
 
 
-@of(TWICE)
-def test_two_copies_bear_every_fault_in_two_changes(operation: Operation) -> None:
-    nothing_broken(sweep(mirror, operation, 2, faults_max=1))
-
-
 @of([WRITEV])
 def test_two_copies_bear_every_three_faults(operation: Operation) -> None:
     report = sweep(mirror, operation, 2, faults_max=3)

@@ -12,38 +12,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.simulation.clusters import TREES, drawn
 from tests.turns import by_turns
 from volgraph.testing.playing.history import KILLED, History, assert_invariants, registers
 from volgraph.testing.playing.linearizable import SEARCH_MAX, search, zones
 from volgraph.testing.playing.shrinking import assert_or_shrink
 from volgraph.testing.playing.simulate import simulate
 from volgraph.testing.playing.strategies import faults, trees, workloads
-from volgraph.testing.playing.tree import Tree, afr, brick, unify
+from volgraph.testing.playing.tree import Tree, afr, brick
 from volgraph.testing.playing.workload import CRASHES, DELAYS, Do, Fault, Go, Step, draw_faults, draw_workload
 from volgraph.testing.time.loop import BACKENDS
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.healing.crawl import Crawler
 from volgraph.translators.storage.memory import Keep
 
-TREES = {
-    "mirror of two": afr("mirror", brick("a"), brick("b")),
-    "mirror of three": afr("mirror", brick("a"), brick("b"), brick("c")),
-    "mirror of three without patience": afr("mirror", brick("a"), brick("b"), brick("c"), laggard_timeout=2.0),
-    "strict mirror of three": afr("mirror", brick("a"), brick("b"), brick("c"), strict=True),
-    "mirror of three with two copies": afr("mirror", brick("a"), brick("b"), brick("c"), replicate="*:2"),
-    "tree of four": afr("top", afr("left", brick("a"), brick("b")), afr("right", brick("c"), brick("d"))),
-    "unify over mirrors": unify(
-        "one",
-        afr("left", brick("a"), brick("b")),
-        afr("right", brick("c"), brick("d")),
-        namespace=afr("names", brick("e"), brick("f")),
-    ),
-    "mirror of unifies": afr(
-        "mirror",
-        unify("u", brick("a"), brick("b"), namespace=brick("n")),
-        unify("v", brick("c"), brick("d"), namespace=brick("m")),
-    ),
-}
 FOR_LONG = TREES | {
     "strict tree of four": afr(
         "top",
@@ -67,10 +49,6 @@ FOR_LONG = TREES | {
 """Those that the long search goes through."""
 every_tree = pytest.mark.parametrize("tree", TREES.values(), ids=TREES.keys())
 both_backends = pytest.mark.parametrize("backend", BACKENDS)
-
-
-def drawn(tree: Tree, seed: int, backend: str = "asyncio", count: int = 6) -> History:
-    return simulate(tree, draw_workload(seed), draw_faults(seed, tree, count=count), seed, backend)
 
 
 @pytest.mark.parametrize(("name", "backend"), by_turns(TREES, BACKENDS))
@@ -238,7 +216,7 @@ def test_other_seeds_give_other_traces() -> None:
 
 
 REPLAY = """
-from tests.properties.simulation.test_simulate import TREES
+from tests.support.simulation.clusters import TREES
 from volgraph.testing import draw_faults, draw_workload, simulate
 for number, tree in enumerate(list(TREES.values())[2:]):
     workload, backend = draw_workload(2, steps=6, pause=1.0), ("asyncio", "trio")[number % 2]
