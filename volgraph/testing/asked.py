@@ -1,23 +1,25 @@
-"""What pytest and the searches tell each other: what the command line asks of every search, whatever the test says, and
-what the searches of the running test have found."""
+"""State shared between the pytest plugin and the searches.
+
+It holds the command-line options, which override a test's own arguments, and the findings of the current test.
+"""
 
 from __future__ import annotations
 
 replay = ""
 of_search = 0
-"""The search of a test that is to play it again: 1 is the first one, 0 stands for each."""
+"""Which of a test's searches to replay, counting from 1. The value 0 selects all of them."""
 seed: int | None = None
 scenes: int | None = None
 """The number of cases to try."""
 
 begun = 0
-"""So many searches the running test has begun."""
+"""The number of searches that the current test has started."""
 found: object = None
-"""The last story or report of the running test with a broken promise. `play` and `sweep` raise no error for it."""
+"""The current test's latest story or report with a violation. `play` and `sweep` return these without raising."""
 
 
 def begin_search() -> bool:
-    """False if there is nothing to do, as another search of the test is to be played again."""
+    """Count a new search. Return False if it must be skipped because a different search is being replayed."""
     global begun
     begun += 1
     return not replay or of_search in (0, begun)

@@ -1,5 +1,7 @@
-"""Which line of the program that is tried made a call, or met an error. Lines of libraries would tell its author
-little."""
+"""Attribute a call or an error to a source line of the program under test.
+
+Library frames are skipped, because they would mean little to the program's author.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ _INSTALLED = {"site-packages", "dist-packages"}
 
 
 def is_of_the_program(frame: FrameType) -> bool:
-    """It is neither in Python's library nor in volgraph."""
+    """Return whether the frame is outside both the standard library and volgraph."""
     file = frame.f_code.co_filename
     if file.startswith("<") or str(frame.f_globals.get("__name__")).partition(".")[0] == "volgraph":
         return False
@@ -23,8 +25,11 @@ def is_of_the_program(frame: FrameType) -> bool:
 
 
 def innermost(frames: Iterable[FrameType]) -> FrameType | None:
-    """The frame to name, of frames from the innermost on: the first that is in no installed library, such as pandas. A
-    program that is itself installed, with its tests, has none, and is named by its own first one."""
+    """Return the frame to report, given frames ordered from innermost to outermost.
+
+    This is the first program frame that is not in an installed package such as pandas. A program that is itself
+    installed, along with its tests, has no such frame, so its first frame in an installed package is used.
+    """
     installed = None
     for frame in frames:
         if is_of_the_program(frame):
@@ -35,12 +40,15 @@ def innermost(frames: Iterable[FrameType]) -> FrameType | None:
 
 
 def line_of(frame: FrameType) -> str:
-    """As in `journal.py:12`."""
+    """Return the frame's location in the form `journal.py:12`."""
     return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
 
 def told_error(error: BaseException) -> str:
-    """The error with the line of the program that met it, as a plain `assert` has no message."""
+    """Format the error with the program line where it occurred.
+
+    If the error has no message, as with a plain `assert`, the source of that line is shown instead.
+    """
     met = [frame for frame, _ in walk_tb(error.__traceback__) if not frame.f_locals.get("__tracebackhide__")]
     own = innermost(reversed(met))
     lines = extract_tb(error.__traceback__)
@@ -50,6 +58,6 @@ def told_error(error: BaseException) -> str:
 
 
 def _message(error: BaseException) -> str:
-    """Without the values that pytest puts below the message of an `assert`: the message says what they mean."""
+    """Return the error's message without the values that pytest appends to an `assert`; the message explains them."""
     message = str(error)
     return message.partition("\nassert ")[0] if isinstance(error, AssertionError) else message

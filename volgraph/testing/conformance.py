@@ -1,3 +1,3 @@
-"""The contracts, under the name by which tests of translators import them."""
+"""Public import path of the translator contracts."""
 
 from .contracts.conformance import contracts as contracts

@@ -1,3 +1,3 @@
-"""Whether a history is linearizable, under the name by which other programs import it."""
+"""Public import path of the linearizability checker."""
 
 from .playing.linearizable import *  # noqa: F403

@@ -1,4 +1,4 @@
-"""Calls the function by which a test makes its translator."""
+"""Call a test's translator factory and validate the result."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ Below = TypeVar("Below")
 
 
 def made_by(factory: Callable[[Below], Translator], below: Below) -> Translator:
-    """TypeError if it makes something else, or nothing: what fails later would not name the factory."""
+    """Return `factory(below)`, or raise `TypeError` if that is not a translator.
+
+    Without this check, the eventual failure would not point to the factory.
+    """
     __tracebackhide__ = True
     top = factory(below)
     if isinstance(top, Translator):

@@ -1,4 +1,4 @@
-"""The mirror of the pytest fixture `mirror`: a volume on two disks in memory, of which either can be lost."""
+"""The volume behind the pytest fixture `mirror`: two in-memory replicas, either of which can be taken offline."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ DISKS = ("a", "b")
 
 
 class Mirror(VolumeSync):
-    """A volume as `volgraph.open_sync` gives it, with two methods more."""
+    """A volume like the one from `volgraph.open_sync`, with methods to take a replica offline and bring it back."""
 
     def lose(self, disk: str) -> None:
-        """From now on the disk does not answer."""
+        """Take the replica `disk` offline."""
         self._portal.call(self._disk(disk).go_down)
 
     def find(self, disk: str) -> None:
-        """The disk is back, with what was on it. `heal()` brings it what it has missed."""
+        """Bring the replica `disk` back online with its old contents. Call `heal()` to apply the changes it missed."""
         self._portal.call(self._disk(disk).come_up)
 
     def _disk(self, name: str) -> Fated:

@@ -1,4 +1,4 @@
-"""The bytes that the kit writes into files, and short ways to show them in a report."""
+"""The test data that the kit writes to files, and compact ways to show it in a report."""
 
 from __future__ import annotations
 

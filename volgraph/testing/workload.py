@@ -1,3 +1,3 @@
-"""Workloads and faults, under the name by which other programs import them."""
+"""Public import path of workloads and faults."""
 
 from .playing.workload import *  # noqa: F403

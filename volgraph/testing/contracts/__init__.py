@@ -1,1 +1,1 @@
-"""What every translator promises, fop by fop, and the checks of it."""
+"""The conformance suite: the contract of each fop, and the code that checks a translator against it."""

@@ -1,4 +1,4 @@
-"""A brick that does what is under way at the same time in any order, as a busy disk or a network does."""
+"""A brick wrapper that reorders concurrent fops, as a busy disk or a network does."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import attrs
 from volgraph.graph import Translator
 
 PAUSES_MAX = 4
-"""A fop waits for so many turns of the loop at most, before it is done and again before it is answered."""
+"""The maximum number of event loop iterations by which a fop is delayed before it runs, and again before it returns."""
 
 
 @attrs.define(eq=False)

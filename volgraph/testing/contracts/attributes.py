@@ -1,4 +1,4 @@
-"""Contracts: attributes, access, the space of a file system."""
+"""Contracts for attributes, `access` and `statfs`."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from .fop_bench import FopBench, at, holds, same
 attributes = Chapter()
 
 LONG_AGO_NS = 981_173_106_123_456_789
-"""A time with nanoseconds, which must be kept."""
+"""A timestamp whose nanoseconds must be preserved."""
 
 
 @attributes()
 async def stat_fstat_and_lookup_agree(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, b"123", 0)
-    await bench.top.flush(bench.call(), fd)  # here an afr clears its marks at the latest, which changes the ctime
+    await bench.top.flush(bench.call(), fd)  # forces afr's delayed post-op, which changes the ctime
     by_name = (await bench.top.lookup(bench.call(), at(ROOT_GFID, b"file"))).iatt
     for other in (await bench.iatt(fd.gfid), (await bench.top.fstat(bench.call(), fd)).iatt):
         for field in ("gfid", "mode", "nlink", "uid", "gid", "size", "mtime_ns", "ctime_ns"):
@@ -69,7 +69,7 @@ async def setattr_sets_a_time_to_now(bench: FopBench) -> None:
     before = (await bench.iatt(gfid)).mtime_ns
     await bench.top.setattr(bench.call(), Loc(gfid), NewAttributes(mtime_ns=LONG_AGO_NS))
     await bench.top.setattr(bench.call(), Loc(gfid), NewAttributes(mtime_ns=NOW_NS))
-    # The clock of a file system ticks in steps of some milliseconds.
+    # File system timestamps have a granularity of several milliseconds.
     holds((await bench.iatt(gfid)).mtime_ns >= before - 20_000_000, "mtime was not set to the present")
 
 
@@ -92,7 +92,7 @@ async def setattr_without_anything_to_change_changes_nothing(bench: FopBench) ->
 
 @attributes()
 async def setattr_changes_the_owner_where_the_brick_may(bench: FopBench) -> None:
-    """A brick that runs as an ordinary user answers EPERM."""
+    """A brick that runs as an unprivileged user fails with EPERM."""
     for gfid in (await bench.file(), await bench.symlink()):
         try:
             await bench.top.setattr(bench.call(), Loc(gfid), NewAttributes(uid=1234, gid=2345))
@@ -152,8 +152,10 @@ async def statfs_tells_a_space_that_makes_sense(bench: FopBench) -> None:
 
 @attributes()
 async def numbers_that_no_object_can_have_are_refused_and_change_nothing(bench: FopBench) -> None:
-    """A peer may send such numbers. Only times out of all range are tried: which others are kept depends on the file
-    system."""
+    """A peer may send such values.
+
+    Only timestamps far outside any valid range are tried, because the supported range depends on the file system.
+    """
     fd = await bench.created(mode=0o640)
     before = await bench.iatt(fd.gfid)
     huge = 1 << 70

@@ -1,4 +1,4 @@
-"""`check` tells whether a translator keeps every contract. It is one line in the test of a plugin."""
+"""`check`, which tests a translator against every contract in a single call."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from .fop_bench import Broken
 
 NO_CONTRACTS: Mapping[str, str] = {}
 ALIKE_MAX = 20
-"""Of more contracts with the same error only one is named."""
+"""If more contracts than this fail with the same error, the report names only the first."""
 
 
 @attrs.frozen
 class Checked:
-    """What was tried, and what was not."""
+    """The result of `check`: how many contracts ran, and which were skipped."""
 
     contracts: int
     left_out: Mapping[str, str]
-    """By contract, the reason."""
+    """Maps each skipped contract to the reason."""
     misspelt: Sequence[str] = ()
-    """What is said of methods that were probably meant as fops."""
+    """Warnings about methods whose names look like misspelled fops."""
 
     def __str__(self) -> str:
         return "\n".join([f"{self.contracts} contracts are kept", *_reasons(self.left_out), *self.misspelt])
@@ -50,12 +50,12 @@ def check(
 
         testing.check(lambda child: Meter("meter", [child]))
 
-    AssertionError names every broken contract and says what differed. `without` leaves contracts out, and says why:
-    `without={"a_hard_link_is_one_more_name_of_the_same_object": "names are kept in a table"}`. `backend` is `asyncio`
-    or `trio`.
+    Raise an `AssertionError` that names every violated contract and the mismatch. `backend` is `asyncio` or `trio`.
+    `without` names the contracts to skip, each with a reason:
+    `without={"a_hard_link_is_one_more_name_of_the_same_object": "names are kept in a table"}`.
     """
     __tracebackhide__ = True
-    top = made_by(factory, brick())  # an error of the factory itself is told once, not for every contract
+    top = made_by(factory, brick())  # report an error in the factory once, not for every contract
     misspelt = [said for cls in {type(node): None for node in children_first(top)} for _, said in misspelt_fops(cls)]
     asked = contracts() if only is None else list(only)
     _refuse_unknown(without, [contract.name for contract in asked])
@@ -80,7 +80,7 @@ def check(
 
 
 def _same_orders_each_time(backend: str) -> AbstractContextManager[None]:
-    """trio runs its tasks in a random order. Without a seed, a broken contract would pass now and then."""
+    """Seed trio's random scheduler. Otherwise a violated contract would pass intermittently."""
     if backend != "trio":
         return nullcontext()
     from ..time.trio_loop import seeded
@@ -89,7 +89,7 @@ def _same_orders_each_time(backend: str) -> AbstractContextManager[None]:
 
 
 def _refuse_unknown(without: Mapping[str, str], names: list[str]) -> None:
-    """A name that is wrong would leave out nothing, and nobody would notice when a contract gets another name."""
+    """Reject unknown names in `without`. A typo or a renamed contract would otherwise silently skip nothing."""
     if not isinstance(without, Mapping):
         raise TypeError("say why each contract is left out: without={'its_name': 'the reason'}")
     for name in without:
@@ -99,7 +99,10 @@ def _refuse_unknown(without: Mapping[str, str], names: list[str]) -> None:
 
 
 def _by_error(broken: Mapping[str, Exception]) -> Iterator[str]:
-    """A line for each contract; and one for many that all end with the same error, such as one of the first call."""
+    """Yield one report line per failed contract.
+
+    More than `ALIKE_MAX` contracts with the same error, such as a failure of the very first fop, share one line.
+    """
     names: dict[str, list[str]] = {}
     for name, error in broken.items():
         names.setdefault(_said(error), []).append(name)

@@ -1,17 +1,18 @@
-"""The contracts that every translator must keep, as small functions on raw fops. The name of each states its rule.
+"""The contracts that every translator must satisfy.
 
-`contracts()` lists them, for a parametrised test of your own:
+Each is a small function that calls fops directly, and whose name states the rule. `contracts()` lists them for use in
+your own parametrized test:
 
     @pytest.mark.anyio
     @pytest.mark.parametrize("contract", contracts(), ids=str)
     async def test_meter_keeps(contract):
         await contract.prove(Meter("meter", [Memory("brick")]))
 
-`volgraph.testing.check` runs them all in one line. A translator may refuse a fop with EOPNOTSUPP if it declares so: it
-lists the capability in `loses`, or lacks it in `leaf_capabilities`. The fops that reserve, punch, search, checksum and
-copy need no declaration. Every other refusal breaks the contract.
+`volgraph.testing.check` runs them all in one call. A translator may reject a fop with EOPNOTSUPP if it declares that it
+lacks the capability, by listing it in `loses` or omitting it from `leaf_capabilities`. The fops that preallocate, punch
+or zero ranges, seek, checksum and copy need no declaration. Any other rejection violates the contract.
 
-The contracts write every byte value except `a` to `z` into files. Names and xattrs may be any bytes.
+The contracts write every byte value except `a` to `z` into files. Names and xattrs may contain any bytes.
 """
 
 from __future__ import annotations
@@ -33,5 +34,5 @@ CHAPTERS = (names, directories, contents, sizes, attributes, drift, xattrs, perm
 
 
 def contracts(*, brick: bool = True) -> list[Contract]:
-    """Every contract; with `brick=False` only those that clusters keep too."""
+    """Return all contracts or, with `brick=False`, only those that also apply to clusters."""
     return [each for chapter in CHAPTERS for each in chapter.contracts if brick or not each.brick]

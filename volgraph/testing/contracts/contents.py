@@ -1,4 +1,4 @@
-"""Contracts: opening, reading and writing files."""
+"""Contracts for opening, reading and writing files."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FAR = (1 << 32) + 5
 LAST = (1 << 63) - 1
 """The largest offset."""
 BEYOND = (errno.EINVAL, errno.EFBIG, errno.EOVERFLOW)
-"""The errnos for an offset or a range that no file can have."""
+"""The acceptable errnos for an offset or range that no file can have."""
 
 
 async def read(bench: FopBench, fd: Fd, size: int = 1 << 20, offset: int = 0) -> bytes:
@@ -63,7 +63,7 @@ async def a_write_changes_its_range_only(bench: FopBench) -> None:
 
 @contents()
 async def large_contents_at_odd_offsets_survive(bench: FopBench) -> None:
-    """A read or a write of so much may do only a part, if `end` or `count` says so."""
+    """A read or write of this size may be short, provided that `end` or `count` reports it."""
     fd = await bench.created()
     for offset in range(0, len(MUCH), 70_001):
         piece = MUCH[offset : offset + 70_001]
@@ -80,7 +80,7 @@ async def large_contents_at_odd_offsets_survive(bench: FopBench) -> None:
 
 @contents()
 async def a_write_that_finds_no_room_is_not_acknowledged(bench: FopBench) -> None:
-    """The error may come as late as with fsync or flush. Only bricks in memory can be filled here."""
+    """The error may be deferred until fsync or flush. This contract can only fill in-memory bricks."""
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
     limits = {node: node.size_limit for node in children_first(bench.top) if isinstance(node, Memory)}
@@ -111,7 +111,7 @@ async def a_write_that_is_told_to_append_does_so_whatever_its_offset(bench: FopB
 
 @contents(needs=Capability.PARTIAL_WRITES)
 async def what_ends_behind_the_largest_offset_is_einval(bench: FopBench) -> None:
-    """The errno must be the same on every brick: otherwise an afr takes one copy for different."""
+    """Every brick must return the same errno. Otherwise afr concludes that one replica has diverged."""
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
     await bench.refuses(errno.EINVAL, bench.top.writev, bench.call(), fd, b"12", LAST - 1)

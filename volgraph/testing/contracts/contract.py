@@ -1,4 +1,4 @@
-"""A contract: a rule that every translator must keep, as a small function whose name states the rule."""
+"""Contracts: rules that every translator must follow, each a small function whose name states the rule."""
 
 from __future__ import annotations
 
@@ -13,16 +13,21 @@ from .fop_bench import FopBench, holds
 from .no_answer import within
 
 SECONDS_MAX = 30.0
-"""One contract may take so long. A contract that never ends is broken."""
+"""The time limit for one contract. A contract that hangs counts as violated."""
 
 Run = Callable[[FopBench], Awaitable[None]]
 
 
 @attrs.frozen
 class Contract:
-    """`needs`: a translator without this capability may refuse. `optional`: any translator may refuse. `brick`: the
-    rule holds for bricks and for translators over one brick, but not for clusters. `orders`: it has several callers at
-    once, and is to be tried in so many orders. `faults`: it lets the disks fail, by `bench.disks`."""
+    """One contract and the conditions under which it applies.
+
+    - `needs`: a translator without this capability may fail with EOPNOTSUPP.
+    - `optional`: any translator may fail with EOPNOTSUPP.
+    - `brick`: the rule holds for bricks and for translators over a single brick, but not for clusters.
+    - `orders`: the number of interleavings to try, for a contract with concurrent callers.
+    - `faults`: the contract injects disk faults through `bench.disks`.
+    """
 
     run: Run
     needs: Capability | None = None
@@ -39,9 +44,10 @@ class Contract:
         return self.name
 
     async def prove(self, top: Translator) -> None:
-        """Open a new graph and test the contract on it. Raises `Broken`, or the translator's own error.
+        """Open a new graph and test the contract on it. Raise `Broken`, or the translator's own error, on failure.
 
-        `top` must stand over empty bricks. Like every Translator, it can be opened only once."""
+        The bricks below `top` must be empty. Like any `Translator`, `top` can be opened only once.
+        """
         error: Exception | None = None
         bench = FopBench(top)
         if self.faults:
@@ -50,7 +56,7 @@ class Contract:
             try:
                 holds(await graph.up(SECONDS_MAX), f"{top.name} does not come up: {top.down_reason}")
                 await within(SECONDS_MAX, self._run_on(bench), graph.tasks)
-            except Exception as raised:  # kept aside: a graph wraps what its body raises
+            except Exception as raised:  # re-raised below, because a graph wraps exceptions from its body
                 error = raised
             finally:
                 bench.close_all()
@@ -60,7 +66,7 @@ class Contract:
             raise error
 
     async def _run_on(self, bench: FopBench) -> None:
-        """A coroutine, whatever awaitable `run` returns."""
+        """Wrap `run` in a coroutine, since it may return any kind of awaitable."""
         await self.run(bench)
 
     def _may_refuse(self, graph: Graph) -> bool:
@@ -70,7 +76,7 @@ class Contract:
 
 
 class Chapter:
-    """The contracts on one subject, in order. Called, it is the decorator that puts a function among them."""
+    """An ordered group of contracts on one subject. Calling it returns a decorator that registers a contract."""
 
     def __init__(self, orders: int = 1, faults: bool = False) -> None:
         self.orders = orders

@@ -1,4 +1,4 @@
-"""Contracts: listing directories."""
+"""Contracts for directory listings."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ async def fsyncdir_answers(bench: FopBench) -> None:
 
 @directories()
 async def a_directory_counts_its_subdirectories(bench: FopBench) -> None:
-    """Some file systems always answer 1 link."""
+    """Some file systems always report a link count of 1."""
     directory = await bench.directory(b"d")
     await bench.directory(b"one", directory)
     await bench.directory(b"two", directory)

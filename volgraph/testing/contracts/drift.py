@@ -56,7 +56,7 @@ async def _answers(bench: FopBench, gfid: Gfid, name: bytes) -> list[object]:
 
 
 async def _sizes(bricks: list[Translator]) -> dict[Gfid, int]:
-    """The sizes of all files on the bricks that are not empty."""
+    """Return the sizes of all non-empty files on the bricks."""
     sizes: dict[Gfid, int] = {}
     for brick in map(FopBench, bricks):
         directories = [ROOT_GFID]

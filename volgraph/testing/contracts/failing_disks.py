@@ -1,4 +1,4 @@
-"""Lets all disks of a graph fail for a while, whichever translators stand above them."""
+"""Temporary fault injection into all bricks of a graph, regardless of the translators above them."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from volgraph.graph.types import Buffer
 
 Fop = Callable[..., Awaitable[Any]]
 Fault = Callable[..., Awaitable[Any]]
-"""Answers in place of a disk. It is called with the disk's own fop, and then the arguments."""
+"""A replacement for a brick's fop. It is called with the original fop, followed by that fop's arguments."""
 
 FOPS_THAT_FAIL = ("readv", "writev", "fsync", "readdir", "readdirp")
 PATIENCE_SECONDS = 0.5
-"""A translator may try again, or wait until its disks are well. After so long it is not waited for any more."""
+"""How long a fault lasts at most. The limit is for translators that retry or wait for their bricks to recover."""
 AT_ONCE = 1024
-"""So many bytes every disk writes at once."""
+"""Writes of up to this many bytes are never shortened."""
 
 
 @attrs.define
 class Refusal:
-    """The fault of a disk that answers with an error."""
+    """A fault that fails the fop with the errno `code`. `met` records whether it was triggered."""
 
     code: int
     met: bool = False
@@ -38,32 +38,35 @@ class Refusal:
 
     async def __call__(self, *_: Any, **__: Any) -> None:
         self.met = True
-        await anyio.lowlevel.checkpoint()  # else a translator that tries again without a pause would stop the clock
+        await anyio.lowlevel.checkpoint()  # or a translator that retries in a tight loop would block the timeout
         raise fail(self.code, "a fault that the contract has planted")
 
 
 def half_written(writev: Fop, call: Call, fd: Fd, data: Buffer, *args: Any, **kwargs: Any) -> Awaitable[Any]:
-    """The fault of a disk that takes a part of a large write, and says so."""
+    """A fault that turns a large write into a short write, which returns the correct count."""
     return writev(call, fd, data[: max(AT_ONCE, len(data) // 2)], *args, **kwargs)
 
 
 class FailingDisks:
-    """The disks are the leaves of the graph. All fail alike, so that no mirror has a copy left to answer from."""
+    """Injects faults into the leaves of a graph. All fail alike, so a mirror has no healthy replica to fall back on."""
 
     def __init__(self) -> None:
         self._faults: Mapping[str, Fault] = {}
         self._patience: anyio.CancelScope | None = None
 
     def plant_below(self, top: Translator) -> None:
-        """Call this before the graph is entered: a node binds the fops of its child then."""
+        """Install the fault hooks. Call this before entering the graph, when nodes bind their children's fops."""
         for node in children_first(top):
             if not node.below:
                 vars(node)["detours"] = partial(self._detours, node, node.detours)
 
     @contextmanager
     def failing(self, **faults: Fault) -> Iterator[None]:
-        """The fops that are named have these faults. An OSError ends the block, as does the end of patience: neither
-        is a wrong answer. So what the block has found is judged within it."""
+        """Inject the given faults, keyed by fop name, for the duration of the block.
+
+        The block ends silently on an `OSError` or after `PATIENCE_SECONDS`, since neither is a wrong result. Assertions
+        about its results must therefore be inside the block.
+        """
         with anyio.move_on_after(PATIENCE_SECONDS) as patience, suppress(OSError):
             self._faults, self._patience = faults, patience
             try:
@@ -73,7 +76,7 @@ class FailingDisks:
 
     @property
     def still_failing(self) -> bool:
-        """False at the end of patience, too: so a translator that tries again behind a shield comes to an end."""
+        """Whether faults are active. False after the timeout, so that a shielded retry loop terminates."""
         return self._patience is not None and not self._patience.cancel_called
 
     def _detours(self, disk: Translator, own_detours: Callable[[], Mapping[str, Fop]]) -> Mapping[str, Fop]:

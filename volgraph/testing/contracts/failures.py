@@ -1,4 +1,4 @@
-"""Contracts: all disks fail. The caller gets the right answer or an error, but never a wrong answer."""
+"""Contracts for when all disks fail: the caller gets the correct result or an error, never a wrong result."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from .fop_bench import FopBench, holds, same
 failures = Chapter(faults=True)
 
 ERRNOS = (errno.EIO, errno.ENOTCONN)
-"""Of a disk that is broken, and of one that is gone."""
+"""The errors of a faulty disk and of an unreachable one."""
 
 
 @failures()
 async def an_fsync_that_every_disk_refuses_is_an_error(bench: FopBench) -> None:
-    """The error may come with the write already, if the translator syncs that."""
+    """The write itself may report the error, if the translator syncs each write."""
     files = [await bench.created(b"file%d" % code) for code in ERRNOS]
     for fd, refusal in zip(files, map(Refusal, ERRNOS), strict=True):
         with bench.disks.failing(fsync=refusal):

@@ -1,4 +1,4 @@
-"""The bench of a contract: calls the fops of the translator under test, and judges the answers."""
+"""The test harness for contracts: helpers that call the fops of the translator under test and check the replies."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ OTHER = b"another owner"
 
 
 class Broken(AssertionError):
-    """A contract is broken. The text says what differed."""
+    """A contract was violated. The message describes the mismatch."""
 
 
 def same(found: object, wanted: object, what: str) -> None:
@@ -35,7 +35,7 @@ def holds(truth: object, what: str) -> None:
 
 
 class FopBench:
-    """Calls the fops of the translator under test. Fds that a contract leaves open are closed at its end."""
+    """Helpers that call the translator under test. Fds that a contract leaves open are closed when it finishes."""
 
     def __init__(self, top: Translator) -> None:
         self.top = top
@@ -49,11 +49,11 @@ class FopBench:
         return Call(lk_owner=owner, **fields)
 
     def asking(self, *keys: str) -> Call:
-        """A call whose xdata asks for these keys in the answer."""
+        """Return a `Call` whose xdata requests these keys in the reply."""
         return self.call(xdata=dict.fromkeys(keys, 1))
 
     def making(self, gfid: Gfid | None = None, xattrs: Mapping[str, bytes] | None = None) -> Call:
-        """A call that makes an object with this gfid and these xattrs."""
+        """Return a `Call` for creating an object with this gfid (by default a new one) and these xattrs."""
         return self.call(xdata={"gfid-req": gfid or self.new_gfid(), **(xattrs or {})})
 
     def new_gfid(self) -> Gfid:
@@ -62,7 +62,7 @@ class FopBench:
     # --- objects -----------------------------------------------------------------------------------------------------
 
     async def file(self, name: bytes = b"file", data: bytes = b"", parent: Gfid = ROOT_GFID, mode: int = 0o644) -> Gfid:
-        """Make a file with contents, and close it."""
+        """Create a file that contains `data`, close it, and return its gfid."""
         fd = await self.created(name, os.O_RDWR, parent, mode)
         if data:
             same((await write_in_full(self.top, self.call(), fd, data, 0)).count, len(data), "bytes written")
@@ -72,7 +72,7 @@ class FopBench:
     async def created(
         self, name: bytes = b"file", flags: int = os.O_RDWR, parent: Gfid = ROOT_GFID, mode: int = 0o644
     ) -> Fd:
-        """Make a file and leave it open."""
+        """Create a file and return the open fd."""
         fd = self.new_fd(flags=flags)
         made = await self.top.create(self.making(), at(parent, name), flags | os.O_CREAT | os.O_EXCL, mode, 0, fd)
         fd.gfid = made.iatt.gfid
@@ -109,7 +109,7 @@ class FopBench:
         for fd in list(self._fds):
             self.close(fd)
 
-    # --- looking -----------------------------------------------------------------------------------------------------
+    # --- reading state -----------------------------------------------------------------------------------------------
 
     async def contents(self, gfid: Gfid) -> bytes:
         fd = await self.opened(gfid, os.O_RDONLY)
@@ -121,22 +121,24 @@ class FopBench:
         return (await self.top.stat(self.call(), Loc(gfid))).iatt
 
     async def found(self, name: bytes, parent: Gfid = ROOT_GFID) -> Gfid | None:
-        """The gfid at a name, or None."""
+        """Return the gfid of the entry `name`, or None if it does not exist."""
         try:
             return (await self.top.lookup(self.call(), at(parent, name))).iatt.gfid
         except FileNotFoundError:
             return None
 
     async def listed(self, gfid: Gfid = ROOT_GFID, size: int = 4096, plus: bool = False) -> list[Entry]:
-        """A whole listing, in pieces of `size`."""
+        """Return all entries of a directory, read in batches of `size` bytes."""
         fd = await self.opened_directory(gfid)
         entries = await self.listed_through(fd, size, plus)
         self.close(fd)
         return entries
 
     async def listed_through(self, fd: Fd, size: int = 4096, plus: bool = False) -> list[Entry]:
-        """The same through an open directory, from its beginning. A piece may have fewer names than fit: a cluster
-        tells those of one child after the other."""
+        """Return all entries of an open directory, starting at offset 0.
+
+        A batch may hold fewer entries than would fit, because a cluster lists one child at a time.
+        """
         list_piece = self.top.readdirp if plus else self.top.readdir
         entries: list[Entry] = []
         offset, end = 0, False
@@ -154,25 +156,25 @@ class FopBench:
     # --- errors and waiting ------------------------------------------------------------------------------------------
 
     async def refuses(self, code: int | Iterable[int], fop: Callable[..., Awaitable[object]], *args: object) -> None:
-        """The fop must fail with this errno, or with one of these."""
+        """Call the fop and require it to fail with the errno `code`, or with one of several."""
         codes = (code,) if isinstance(code, int) else tuple(code)
         names = " or ".join(errno.errorcode[each] for each in codes)
         try:
             reply = await fop(*args)
         except OSError as error:
             if error.errno == errno.EOPNOTSUPP and errno.EOPNOTSUPP not in codes:
-                raise  # the whole fop is refused: `Contract` knows whether it may be
+                raise  # the fop is unsupported; `Contract` decides whether that is allowed
             if error.errno not in codes:
                 raise Broken(f"{self._name_of(fop)}: {error!r}, wanted {names}") from error
         else:
             raise Broken(f"{self._name_of(fop)}: answered {reply!r}, wanted {names}")
 
     def _name_of(self, fop: object) -> str:
-        """As the translator has it: a graph wraps the fops of a plugin in objects without a `__name__`."""
+        """Find the fop's name on the translator, since a graph wraps plugin fops in objects without a `__name__`."""
         return next((name for name in FOPS if getattr(self.top, name) == fop), getattr(fop, "__name__", "the fop"))
 
     def start(self, answer: Awaitable[R]) -> ReplyFuture[R]:
-        """Start a fop without waiting for its answer."""
+        """Start a fop without waiting for its reply."""
         under_way = started(answer, self.top.tasks)
         if isinstance(under_way, ReplyFuture):
             return under_way

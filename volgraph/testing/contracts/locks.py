@@ -1,4 +1,4 @@
-"""Contracts: inodelk, entrylk and fcntl locks."""
+"""Contracts for inodelk, entrylk and fcntl locks."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ async def an_unlock_withdraws_a_request_that_waits(bench: FopBench) -> None:
 
 
 async def counted(bench: FopBench, loc: Loc, key: str, count: int) -> None:
-    """Wait until so many locks are held or waited for. Then the lock fops sent before have arrived."""
+    """Wait until `count` locks are granted or queued, which shows that the earlier lock fops have arrived."""
     while ((await bench.top.lookup(bench.asking(key), loc)).xdata or {}).get(key) != count:
         await anyio.lowlevel.checkpoint()
 

@@ -1,4 +1,4 @@
-"""Contracts: making, finding, moving and removing names."""
+"""Contracts for creating, looking up, renaming and removing directory entries."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .fop_bench import FopBench, at, holds, same
 names = Chapter()
 
 GONE = (errno.ESTALE, errno.ENOENT)
-"""The errnos for an object whose last name was removed."""
+"""The acceptable errnos for an object whose last link was removed."""
 
 ODD_NAMES = (
     b"n" * 255,
@@ -32,7 +32,7 @@ ODD_NAMES = (
 )
 
 
-# --- finding -------------------------------------------------------------------------------------------------------
+# --- lookup --------------------------------------------------------------------------------------------------------
 
 
 @names()
@@ -110,7 +110,7 @@ async def every_other_name_can_be_made_found_listed_moved_and_removed(bench: Fop
     same(await bench.names(directory), [], "names after unlink")
 
 
-# --- making --------------------------------------------------------------------------------------------------------
+# --- creating ------------------------------------------------------------------------------------------------------
 
 
 @names()
@@ -177,7 +177,7 @@ async def makers_take_the_umask_off_the_mode(bench: FopBench) -> None:
 
 @names()
 async def makers_give_the_object_to_the_caller(bench: FopBench) -> None:
-    """A brick that runs as an ordinary user can make objects only for that user."""
+    """A brick that runs as an unprivileged user can only create objects owned by that user."""
     await bench.top.setattr(bench.call(), Loc(ROOT_GFID), NewAttributes(mode=0o777))
     call = Call(uid=1234, gid=2345, xdata={"gfid-req": bench.new_gfid()})
     iatt = (await bench.top.mkdir(call, at(ROOT_GFID, b"d"), 0o755, 0)).iatt
@@ -318,7 +318,7 @@ async def rmdir_removes_an_empty_directory_only(bench: FopBench) -> None:
     await bench.refuses(errno.ESTALE, bench.top.mkdir, bench.making(), at(directory, b"x"), 0o755, 0)
 
 
-# --- moving --------------------------------------------------------------------------------------------------------
+# --- renaming ------------------------------------------------------------------------------------------------------
 
 
 @names()

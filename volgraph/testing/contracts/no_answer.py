@@ -1,4 +1,4 @@
-"""The time limit of a contract, and what is told when it is over: which fop waits, and at which line of the plugin."""
+"""The contract timeout, and a report of which fop is blocked at which line of the plugin."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from .fop_bench import Broken
 
 
 class NoAnswer(Broken, TimeoutError):
-    """A contract has not come to an end."""
+    """A contract timed out."""
 
 
 async def within(seconds: float, work: Coroutine[Any, Any, None], tasks: Tasks) -> None:
-    """Await `work`, or raise NoAnswer. `tasks` are those of the graph that it calls."""
+    """Await `work`, or raise `NoAnswer` after `seconds`. `tasks` belongs to the graph that `work` calls."""
     older = [task.coro for task in anyio.get_running_tasks()]
     told = ""
 
     async def watch() -> None:
-        """Looks before it cancels: a cancelled fop does not show where it waited."""
+        """Capture the stacks before cancelling, because a cancelled fop no longer shows where it was blocked."""
         nonlocal told
         await anyio.sleep(seconds)
         begun = [task.coro for task in anyio.get_running_tasks() if task.coro not in older]
@@ -42,7 +42,10 @@ async def within(seconds: float, work: Coroutine[Any, Any, None], tasks: Tasks) 
 
 
 def _told(stacks: Sequence[Sequence[FrameType]], seconds: float) -> str:
-    """The first stack is that of the contract. Its fops may wait in tasks of their own, which are the other ones."""
+    """Return the timeout message.
+
+    The first stack is the contract's. The others belong to tasks started since then, in which its fops may be blocked.
+    """
     in_fops = [(fop, stack) for stack in stacks if (fop := _fop_of(stack))]
     said = f"{in_fops[0][0] if in_fops else 'a fop'} gave no answer in {seconds:g} seconds"
     frames = [innermost(reversed(stack)) for _, stack in in_fops]
@@ -51,7 +54,7 @@ def _told(stacks: Sequence[Sequence[FrameType]], seconds: float) -> str:
 
 
 def _frames(coroutine: Any) -> Iterator[FrameType]:
-    """Those of a coroutine that waits, from the outermost on."""
+    """Yield the frames of a suspended coroutine, outermost first."""
     while frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None):
         yield frame
         coroutine = getattr(coroutine, "cr_await", None) or getattr(coroutine, "gi_yieldfrom", None)
@@ -62,8 +65,11 @@ def _fop_of(stack: Sequence[FrameType]) -> str | None:
 
 
 def _names_in(frame: FrameType) -> Iterator[str]:
-    """What may name a fop: the function itself, the argument of a `relay`, and the call that the line awaits. A fop
-    that has returned a future has no frame of its own."""
+    """Yield the names in a frame that may identify a fop.
+
+    These are the function's own name, the `fop` argument of a `relay`, and any method of `top` that the current source
+    line calls. The source line is needed because a fop that returned a future has no frame of its own.
+    """
     yield frame.f_code.co_name
     yield getattr(frame.f_locals.get("fop"), "__name__", "")
     yield from re.findall(r"\btop\.(\w+)\(", linecache.getline(frame.f_code.co_filename, frame.f_lineno))

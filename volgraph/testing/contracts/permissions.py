@@ -1,4 +1,4 @@
-"""Contracts: permissions of callers other than root."""
+"""Contracts for the permissions of callers other than root."""
 
 from __future__ import annotations
 
@@ -23,8 +23,11 @@ PEOPLE = (OWNER, MEMBER, STRANGER)
 
 
 def among_many(run: Callable[[FopBench], Awaitable[None]]) -> Run:
-    """A contract on objects of different owners, in a root directory that every user may write to. It is skipped on a
-    brick that runs as an ordinary user: there all objects belong to that user, and the kernel checks permissions."""
+    """Decorate a contract that needs objects with different owners, and make the root directory world-writable.
+
+    The contract is skipped on a brick that runs as an unprivileged user. All objects on such a brick belong to that
+    user, and the kernel does the permission checks.
+    """
 
     @wraps(run)
     async def guarded(bench: FopBench) -> None:
@@ -38,12 +41,12 @@ def among_many(run: Callable[[FopBench], Awaitable[None]]) -> Run:
 
 
 def by(bench: FopBench, person: Call) -> Call:
-    """A call of this person that makes an object."""
+    """Return a `Call` with the credentials of `person` for creating an object."""
     return person.with_xdata({"gfid-req": bench.new_gfid()})
 
 
 async def owned(bench: FopBench, mode: int, name: bytes = b"file", parent: Gfid = ROOT_GFID) -> Gfid:
-    """A file that belongs to OWNER."""
+    """Create a file owned by `OWNER`."""
     gfid = await bench.file(name, b"CONTENTS", parent)
     await given(bench, gfid, mode)
     return gfid

@@ -1,4 +1,4 @@
-"""Contracts: how large files are, what space they take, and where offsets and sizes end."""
+"""Contracts for file sizes, space allocation, and the limits of offsets and sizes."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def discard_and_zerofill_leave_zeros(bench: FopBench) -> None:
 
 @sizes(optional=True)
 async def seek_finds_data_and_holes(bench: FopBench) -> None:
-    """Some file systems only tell of the hole at the end."""
+    """Some file systems report only the implicit hole at the end of the file."""
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 1 << 20)
     end = (1 << 20) + 10

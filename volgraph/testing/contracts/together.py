@@ -1,4 +1,4 @@
-"""Contracts: several callers at once. `check` tries each in many orders."""
+"""Contracts for concurrent callers. `check` runs each under several interleavings."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OLD, NEW = b"0123456789" * 3, b"N" * 30
 
 
 async def at_once(bench: FopBench, calls: Iterable[Awaitable[Any]]) -> list[Any]:
-    """Begin all, then wait for each answer. An OSError is an answer, too."""
+    """Run the calls concurrently and return their replies. An `OSError` is returned in place of its reply."""
     answers: list[Any] = []
     for coming in [bench.start(call) for call in calls]:
         try:
@@ -29,7 +29,7 @@ async def at_once(bench: FopBench, calls: Iterable[Awaitable[Any]]) -> list[Any]
 
 
 async def all_done(bench: FopBench, calls: Iterable[Awaitable[Any]]) -> list[Any]:
-    """The same, where none may be refused."""
+    """Like `at_once`, but raise the first `OSError` among the results."""
     answers = await at_once(bench, calls)
     for answer in answers:
         if isinstance(answer, OSError):

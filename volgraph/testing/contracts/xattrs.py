@@ -1,4 +1,4 @@
-"""Contracts: extended attributes, xattrop, the keys of xdata, the heal index."""
+"""Contracts for extended attributes, xattrop, xdata keys and the heal index."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DIRTY = "trusted.afr.dirty"
 
 
 def array(*counters: int) -> bytes:
-    """Counters as they travel: big-endian, 4 bytes each."""
+    """Encode counters in their wire format: 4 bytes each, big-endian."""
     return b"".join((each % (1 << 32)).to_bytes(4, "big") for each in counters)
 
 
@@ -122,7 +122,7 @@ async def a_name_that_no_system_call_can_be_told_is_einval(bench: FopBench) -> N
 
 @xattrs(needs=Capability.XATTRS)
 async def what_a_lookup_asks_by_an_impossible_name_is_not_there(bench: FopBench) -> None:
-    """The lookup may also be EINVAL: such a name cannot be sent over a wire."""
+    """The lookup may instead fail with EINVAL, because such a name cannot be sent over the wire."""
     gfid = await bench.file()
     await bench.top.setxattr(bench.call(), Loc(gfid), {"user.colour": b"RED"})
     call = bench.asking("user.colour", "user.a\0b", "trusted.a\0b")

@@ -1,1 +1,1 @@
-"""Thousands of random steps, done to a translator and to a plain directory."""
+"""Differential testing: apply thousands of random steps to both a translator and a plain directory."""

@@ -1,4 +1,4 @@
-"""What a translator does unlike a directory on purpose, and is therefore not tried or not compared."""
+"""Exclusions for behavior in which a translator deliberately differs from a plain directory."""
 
 from __future__ import annotations
 
@@ -17,12 +17,16 @@ LINKS = "nlink"
 
 @attrs.frozen
 class LeftOut:
-    """`reasons`: by a kind of step, by `nlink`, or by `/name` for a name of the translator's own in the root."""
+    """The things to skip or not compare.
+
+    `reasons` maps each of them to an explanation. A key is a kind of step, `nlink`, or `/name` for an entry that the
+    translator itself keeps in the root.
+    """
 
     reasons: Mapping[str, str] = attrs.field(factory=dict)
 
     def __attrs_post_init__(self) -> None:
-        """Refuse unknown words: a misspelt one would leave out nothing, without a sign."""
+        """Reject unknown keys, since a misspelled one would silently exclude nothing."""
         if not isinstance(self.reasons, Mapping):
             raise TypeError("say why each thing is left out: without={'unlink': 'the reason'}")
         known = (*OPERATIONS, LINKS)
@@ -34,12 +38,12 @@ class LeftOut:
                 )
 
     def of_the_root(self, listing: list[Any]) -> list[Any]:
-        """The names of `listdir`, or the entries of `scandir`, that are compared."""
+        """Remove the translator's own entries from a `listdir` or `scandir` result for the root."""
         own = {os.fsencode(what[1:]) for what in self.reasons if what.startswith("/")}
         return [entry for entry in listing if (entry if isinstance(entry, bytes) else entry[0]) not in own]
 
     def compared(self, value: Any) -> Any:
-        """The answer to a step, with None for each number of links if those are left out."""
+        """Return a step's result, with link counts replaced by None if `nlink` is excluded."""
         if LINKS not in self.reasons:
             return value
         if isinstance(value, Seen):

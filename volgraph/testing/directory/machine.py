@@ -1,4 +1,4 @@
-"""Makes each step on the stack and on the plain directory, and compares the two."""
+"""Run each step on the stack and on the plain directory, and compare the two."""
 
 from __future__ import annotations
 
@@ -46,14 +46,14 @@ REAL_PATH_BYTES_MAX = 3800
 
 @attrs.define
 class Tally:
-    """By operation, how many steps were made, and how many of them ended without an error."""
+    """Counts per operation of the steps that ran (`steps`) and of those that succeeded (`done`)."""
 
     steps: Counter[str] = attrs.field(factory=Counter)
     done: Counter[str] = attrs.field(factory=Counter)
     refused: Counter[str] = attrs.field(factory=Counter)
-    """Optional operations that the stack answered with EOPNOTSUPP."""
+    """Optional operations that the stack rejected with EOPNOTSUPP or EXDEV."""
     left_out: Mapping[str, str] = attrs.field(factory=dict)
-    """What the caller has left out, and why."""
+    """What the caller excluded, and why."""
 
     @property
     def total(self) -> int:
@@ -67,7 +67,7 @@ class Tally:
 
 @attrs.define(eq=False)
 class Machine:
-    """Makes each step on both sides and compares the outcomes."""
+    """Runs each step on both sides and compares the outcomes."""
 
     plain: PlainDirectory
     stack: StackedDirectory
@@ -76,18 +76,18 @@ class Machine:
     history: list[Step] = attrs.field(factory=list)
     possible: list[str] = attrs.field(factory=list)
     owner_counts: bool = True
-    """Does the stack forbid an ordinary user what a kernel forbids?"""
+    """Whether the stack enforces permissions on an unprivileged user as the kernel does."""
     _steady: dict[int, Entries] = attrs.field(factory=dict)
     _paths: tuple[list[bytes], list[bytes]] | None = None
     _lead_out: bool = False
-    """Was a symlink made that may lead out of the directory?"""
+    """Whether a symlink was created that may point outside the directory."""
 
     @property
     def _real_root(self) -> bytes:
         return os.path.realpath(self.plain.root)
 
     async def get_ready(self) -> None:
-        """Make the two roots equal, and leave out operations that cannot be compared here."""
+        """Make the two roots match, and exclude operations that cannot be compared in this environment."""
         volume = self.stack.volume
         await volume.chown("/", os.geteuid(), os.getegid())
         await volume.chmod("/", 0o755)
@@ -174,7 +174,7 @@ class Machine:
             return Outcome(code=error.errno or -1)
 
     def _outcome(self, step: Step, value: Any) -> Outcome:
-        """An answer, but for what is left out."""
+        """Return a step's outcome without the parts that are excluded from comparison."""
         if not self.left_out.reasons:
             return Outcome(value)
         if step[0] in ("listdir", "scandir") and os.path.realpath(self.plain.at(step[1])) == self._real_root:
@@ -182,9 +182,12 @@ class Machine:
         return Outcome(self.left_out.compared(value))
 
     def _leads_out(self, step: Step) -> bool:
-        """Must this step be skipped? It must if a path leaves the directory (a volume ends at its root), enters a
-        brick's own files, or is too long for the kernel; or if an ordinary user would close the root, which closes the
-        brick too."""
+        """Return whether the step must be skipped.
+
+        That is the case if a path leaves the directory (a volume has nothing above its root), enters a brick's internal
+        files, or is too long for the kernel. It is also the case if an unprivileged user would remove search permission
+        from the root, which would make the brick itself inaccessible.
+        """
         paths = _paths_of(step)
         if step[0] == "symlink" and (b".." in step[1] or RESERVED_IN_ROOT in step[1]):
             self._lead_out = True
@@ -203,8 +206,10 @@ class Machine:
     # --- comparing ----------------------------------------------------------------------------------------------------
 
     async def _compare_around(self, step: Step) -> None:
-        """Compare the objects that a step names, and their directories. Of open files compare the contents, too: a
-        stack that remembers what it has read must forget it when it changes."""
+        """Compare the objects that a step names, and their parent directories.
+
+        For open files, also compare the contents: a stack that caches reads must invalidate them after a change.
+        """
         around = {path for path in _paths_of(step) if path}
         around |= {os.path.dirname(path) for path in around}
         for path in sorted(around):
@@ -219,7 +224,7 @@ class Machine:
             judge(step, self._on_plain(step), await self._on_stack(step))
 
     async def compare_all(self) -> None:
-        """Compare every name with its attributes, contents and extended attributes, and all open files and listings."""
+        """Compare every entry with its attributes, contents and xattrs, and all open files and listings."""
         self._paths = None
         directories, others = self._known()
         for path in directories:
@@ -240,7 +245,7 @@ class Machine:
         judge_listings(self.plain, self.stack, self._steady)
 
     async def _compare_identities(self, paths: list[bytes]) -> None:
-        """Two names of one object on one side must be one object on the other side too."""
+        """Check that two paths are hard links to one object on one side exactly when they are on the other."""
         pairs: dict[int, int] = {}
         for path in paths:
             with suppress(PermissionError):
@@ -255,7 +260,7 @@ WITHOUT_A_PATH = NEEDS_A_FILE | {"umask", "list_more"}
 PATH_IS_SECOND = frozenset(("open", "list_start", "symlink"))
 NAMES_CHANGE = frozenset(("mkdir", "makedirs", "mknod", "symlink", "link", "rename", "unlink", "rmdir", "open"))
 NAMES_CHANGE |= {"write_bytes", "chmod"}
-"""After these steps other paths may exist or be reachable: chmod opens and closes directories."""
+"""Steps that may change which paths exist or are reachable. chmod can make a directory accessible or inaccessible."""
 ASK_ONLY = frozenset(("stat", "lstat", "readlink", "access", "statvfs", "read_bytes", "listdir", "scandir"))
 ASK_ONLY |= {"list_start", "list_more", "getxattr", "listxattr", "close", "pread", "read", "seek", "fstat", "fsync"}
 
@@ -269,7 +274,7 @@ def _paths_of(step: Step) -> tuple[bytes, ...]:
 
 
 def _not_done_here(plain: PlainDirectory) -> set[str]:
-    """Operations that the file system of the directory does not support."""
+    """Return the operations that the plain directory's file system does not support."""
     probe = b"probe"
     plain.write_bytes(probe, b"1")
     plain.open(SLOTS, probe, "r+b", 0)

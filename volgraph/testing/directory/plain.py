@@ -1,4 +1,4 @@
-"""The side of the plain directory: each step on the local file system, through `os`."""
+"""The reference side of the comparison: each step runs on the local file system through `os`."""
 
 from __future__ import annotations
 
@@ -16,15 +16,18 @@ from volgraph.graph.disk import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE, Disk
 from volgraph.paths import components
 
 RECENT_NS = 10**18
-"""No step sets a time after this one (the year 2001). A later time means "now", and is not compared."""
+"""No step sets a timestamp after this one, which is in 2001. A later timestamp means "now" and is not compared."""
 
 SEEKS = (os.SEEK_SET, os.SEEK_CUR, os.SEEK_END, os.SEEK_DATA, os.SEEK_HOLE)
 
 
 @attrs.frozen
 class Seen:
-    """The attributes of an object that must be equal. None where file systems are free: the size of a directory, the
-    links of the root, and times that no step has set."""
+    """The attributes of an object that must match on both sides.
+
+    A field is None where file systems may differ: the size of a directory, the link count of the root, and timestamps
+    that no step has set.
+    """
 
     mode: int
     links: int | None
@@ -55,7 +58,7 @@ def sane(space: os.statvfs_result) -> bool:
 
 @attrs.define(eq=False)
 class PlainDirectory:
-    """Each step is a method. A stack must return the same value, or fail with the same errno."""
+    """A real directory with one method per step. A stack must return the same value or fail with the same errno."""
 
     root: bytes
     files: dict[int, tuple[int, Mode]] = attrs.field(factory=dict)
@@ -74,7 +77,7 @@ class PlainDirectory:
         self.streams.clear()
 
     def walk(self) -> Iterator[tuple[bytes, bool]]:
-        """Every path below the root, and whether it is a directory. Directories that cannot be read are not entered."""
+        """Yield each path below the root and whether it is a directory. Unreadable directories are not entered."""
         todo = [b""]
         while todo:
             above = todo.pop()
@@ -86,7 +89,7 @@ class PlainDirectory:
                     if directory:
                         todo.append(path)
 
-    # --- names -------------------------------------------------------------------------------------------------------
+    # --- directory entries -------------------------------------------------------------------------------------------
 
     def mkdir(self, path: bytes, mode: int) -> None:
         os.mkdir(self.at(path), mode)
@@ -117,7 +120,7 @@ class PlainDirectory:
         os.rmdir(self.at(path))
 
     def _spare_the_root(self, path: bytes, code: int) -> None:
-        """The root of a volume is like the kernel's `/`: it is neither removed nor moved."""
+        """Fail with `code` if `path` is the root. Like the kernel's `/`, a volume's root cannot be removed or moved."""
         if is_root(path):
             raise fail(code, path)
 
@@ -137,8 +140,10 @@ class PlainDirectory:
             raise fail(errno.EBADF, stream)
 
     def entries_in(self, stream: int) -> set[tuple[bytes, int]]:
-        """Names and inode numbers of the present entries, even if the directory may no longer be opened. None if the
-        directory was removed."""
+        """Return the names and inode numbers of the current entries, or an empty set if the directory was removed.
+
+        This works even if the directory's permissions no longer allow opening it.
+        """
         fd = self.streams[stream]
         if not os.fstat(fd).st_nlink:
             return set()
@@ -181,8 +186,10 @@ class PlainDirectory:
         os.chown(self.at(path), uid, gid, follow_symlinks=follow)
 
     def utime(self, path: bytes, atime_ns: int, mtime_ns: int, follow: bool) -> int:
-        """Returns the access time, which no read has changed yet. It is asked by fd: to walk the path reads its
-        symlinks."""
+        """Set the timestamps and return the atime before any read can change it.
+
+        The atime is fetched through an fd, because resolving the path would read its symlinks.
+        """
         fd = os.open(self.at(path), os.O_PATH | (0 if follow else os.O_NOFOLLOW))
         try:
             os.utime(self.at(path), ns=(atime_ns, mtime_ns), follow_symlinks=follow)
@@ -191,7 +198,11 @@ class PlainDirectory:
             os.close(fd)
 
     def truncate(self, path: bytes, size: int) -> None:
-        """If the size stays, some file systems keep the mtime. By fd, as bricks truncate, they all change it."""
+        """Truncate the file and always update its mtime.
+
+        Some file systems keep the mtime if the size is unchanged. All of them update it when truncating through an fd,
+        which is what bricks do.
+        """
         os.truncate(self.at(path), size)
         os.utime(self.at(path))
 
@@ -231,7 +242,7 @@ class PlainDirectory:
         self.files[slot] = self._opened(path, parsed, permissions), parsed
 
     def _opened(self, path: bytes, mode: Mode, permissions: int) -> int:
-        """As Python's own `open`, but only regular files are opened: EISDIR for a directory, else ENXIO."""
+        """Like the built-in `open`, but only for regular files: EISDIR for a directory, ENXIO for anything else."""
         made = (os.O_CREAT if mode.create else 0) | (os.O_EXCL if mode.exclusive else 0)
         flags = mode.flags | made | (os.O_TRUNC if mode.truncate else 0) | os.O_NONBLOCK
         fd = os.open(self.at(path), flags, permissions)
@@ -249,7 +260,7 @@ class PlainDirectory:
         return self.files[slot][0]
 
     def contents(self, slot: int) -> bytes:
-        """The whole file, even if it was opened only for writing or its mode forbids reading."""
+        """Return the whole file, even if it was opened write-only or its mode forbids reading."""
         own = self.fd(slot)
         st = os.fstat(own)
         lent = os.geteuid() == st.st_uid and not st.st_mode & mode_bits.S_IRUSR

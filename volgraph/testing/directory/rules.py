@@ -1,4 +1,4 @@
-"""Declares every difference that is allowed between the answers of a stack and of a plain directory."""
+"""All the ways in which a stack's results may differ from those of a plain directory."""
 
 from __future__ import annotations
 
@@ -17,18 +17,21 @@ from .stack import Listing, StackedDirectory
 from .steps import Step
 
 OPTIONAL = ("reserve", "punch", "zero", "copy", "seek")
-"""A stack may refuse these with EOPNOTSUPP (of seek: data and holes), and a copy between two of its parts with EXDEV.
-Then the step is made on neither side."""
+"""Operations that a stack may reject. The step is then skipped on both sides.
+
+The stack may fail with EOPNOTSUPP (for `seek`, this is meant for SEEK_DATA and SEEK_HOLE), or with EXDEV for a copy
+between two of its parts.
+"""
 REFUSALS = (errno.EOPNOTSUPP, errno.EXDEV)
 SHOWN_MAX = 200
-"""Contents that need more characters are shown by their first difference."""
+"""If two contents together need more characters than this, only their first difference is shown."""
 RUNS_SHOWN = 4
-"""Long contents are written as runs of equal bytes, if they have no more than these."""
+"""Long contents are shown run-length encoded if they have at most this many runs."""
 
 
 @attrs.frozen
 class Allowed:
-    """If a plain directory answers one of `plain`, a stack may answer one of `stack` (0: no error)."""
+    """Where a plain directory gives an errno in `plain`, a stack may give one in `stack`. 0 means success."""
 
     operations: Collection[str]
     plain: Collection[int]
@@ -105,12 +108,12 @@ ALLOWED = (
 
 
 class Differs(AssertionError):
-    """The stack and the directory gave different answers. The text shows them."""
+    """The stack and the directory gave different results. The message shows both."""
 
 
 @attrs.frozen
 class Outcome:
-    """The answer of one side to a step: a value or an errno."""
+    """The result of a step on one side: a value or an errno."""
 
     value: Any = None
     code: int = 0
@@ -120,7 +123,7 @@ class Outcome:
 
 
 def judge(step: Step, plain: Outcome, stack: Outcome) -> None:
-    """Raises `Differs` if the two answers are neither equal nor allowed to differ."""
+    """Raise `Differs` unless the two outcomes are equal or are allowed to differ."""
     if plain == stack:
         return
     if plain.code != stack.code and any(_fits(allowed, step, plain.code, stack.code) for allowed in ALLOWED):
@@ -138,9 +141,12 @@ def _fits(allowed: Allowed, step: Step, plain: int, stack: int) -> bool:
 
 
 def judge_sought(step: Step, plain: Outcome, stack: Outcome, directory: PlainDirectory) -> None:
-    """The two file systems may tell of data and holes in different units, so each answer need only be true: up to the
-    named data there are only zeros, a named hole begins with a zero, and at the end of a file there is always a
-    hole."""
+    """Check the result of a SEEK_DATA or SEEK_HOLE.
+
+    The two file systems may track holes at different granularities, so the stack's result need only be consistent with
+    the contents: only zeros precede the reported data, a reported hole starts with a zero, and there is always a hole
+    at the end of the file.
+    """
     _, slot, offset, whence = step
     size = os.fstat(directory.fd(slot)).st_size
     if not {plain.code, stack.code} <= {0, errno.ENXIO} or not 0 <= offset < size:
@@ -164,8 +170,11 @@ Entries: TypeAlias = set[tuple[bytes, int]]
 
 
 def judge_listings(plain: PlainDirectory, stack: StackedDirectory, steady: dict[int, Entries]) -> None:
-    """A finished listing shows each entry exactly once that was there during the whole listing. `steady` keeps these
-    entries, by listing. A name that got another object is another entry: a file system may show it twice, or never."""
+    """Check that each finished listing returned exactly once every entry that existed throughout the listing.
+
+    `steady` tracks those entries for each listing. A name that now refers to a different object counts as a different
+    entry, which a file system may return twice or not at all.
+    """
     for number in plain.streams:
         steady[number] &= plain.entries_in(number)
         listing = stack.streams[number]
@@ -181,7 +190,7 @@ def _judge_listing(listing: Listing, steady: Entries) -> None:
 
 
 def shown(step: Step) -> str:
-    """A step as Python."""
+    """Format a step as Python source."""
     return f"({', '.join(map(_short, step))}{',' if len(step) == 1 else ''})"
 
 

@@ -1,10 +1,10 @@
-"""Checks that a stack answers like a plain directory, with random steps.
+"""Check with random steps that a stack behaves like a plain directory.
 
     testing.like_a_directory(lambda child: Meter("meter", [child]))
 
-Each step is made on a volume over the stack and, by the same user, on a real directory. Results, errnos, contents,
-attributes, listings and extended attributes must be equal after each step; `rules` declares every exception. An error
-shows the shortest list of steps that leads to the difference, as Python code that replays it.
+Each step runs on a volume over the stack and, as the same user, on a real directory. Results, errnos, contents,
+attributes, listings and extended attributes must match after each step; `rules` declares every exception. A failure
+shows the shortest sequence of steps found that causes the difference, as Python code that replays it.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from .stack import StackedDirectory
 from .steps import STEPS_OF_A_PLAN, Plan, Step, plans
 
 SECONDS_MAX = 60.0
-"""One list of steps may take so long."""
+"""The time limit for one sequence of steps."""
 REPLAYS_MAX = 400
-"""At most so many shorter lists are tried."""
+"""The maximum number of shorter sequences tried while shrinking."""
 
 
 def like_a_directory(
@@ -50,14 +50,15 @@ def like_a_directory(
     replay: Iterable[Step] | None = None,
     without: Mapping[str, str] | None = None,
 ) -> Tally:
-    """Make about `steps` random steps on `factory(brick())` and on a directory. Both are new after about sixty steps.
+    """Run about `steps` random steps on both `factory(brick())` and a directory, and compare the results.
 
-    `brick` returns an empty brick each time, and `directory` an empty directory; or both with equal contents. Without
-    `directory` one is made in `folder`. With `seed` None, Hypothesis's profile chooses. `replay` makes only these
-    steps. AssertionError tells the first difference and the steps that lead to it.
+    Both sides are recreated about every sixty steps. Each call of `brick` must return an empty brick and each call of
+    `directory` an empty directory, or else the two must have equal contents. Without `directory`, a temporary one is
+    created in `folder`. If `seed` is None, the Hypothesis profile chooses it. `replay` runs only the given steps. Raise
+    an `AssertionError` that shows the first difference and the steps that cause it.
 
-    `without` leaves something out, and says why: a kind of step, such as `unlink`; `nlink`, the number of an object's
-    names; or `/name`, which the translator keeps in the root.
+    `without` names the things to exclude, each with a reason. A key is a kind of step, such as `unlink`;
+    `nlink`, the link count; or `/name`, an entry that the translator keeps in the root.
     """
     __tracebackhide__ = True
     left_out = LeftOut({} if without is None else without)
@@ -71,7 +72,7 @@ def like_a_directory(
     found: list[tuple[list[Step], Differs]] = []
 
     def play(plan: Plan) -> None:
-        """Record a difference without failing the example: `_shortest` shrinks the steps, and not Hypothesis."""
+        """Record a difference without failing the example, because `_shortest` does the shrinking, not Hypothesis."""
         if found or runner.tally.total >= steps:
             return
         history, differs = runner.run(lambda machine: plan.play(machine.possible, machine.scene(plan)))
@@ -104,7 +105,7 @@ def _told(runner: _Runner, history: list[Step], differs: Differs) -> AssertionEr
 
 
 def _shortest(runner: _Runner, history: list[Step], differs: Differs) -> tuple[list[Step], Differs]:
-    """Leave steps out, many at once and then one by one, as long as a difference remains."""
+    """Remove steps, first in large chunks and then one by one, as long as a difference remains."""
     shortest, size, left = history, len(history) // 2, REPLAYS_MAX
     while size and left:
         at, shorter = len(shortest) - size, False
@@ -113,7 +114,7 @@ def _shortest(runner: _Runner, history: list[Step], differs: Differs) -> tuple[l
             rest = shortest[: max(at, 0)] + shortest[at + size :]
             try:
                 done, again = runner.run(_these(rest))
-            except StopIteration:  # `directory` has no other directory to give
+            except StopIteration:  # `directory` has run out of directories
                 return shortest, differs
             if again is not None:
                 shortest, differs, shorter = done, again, True
@@ -130,7 +131,7 @@ def _these(steps: list[Step]) -> Callable[[Machine], Iterator[Step]]:
 
 @attrs.define
 class _Runner:
-    """Makes a new stack and a new directory, and runs steps on both."""
+    """Creates a new stack and a new directory, and runs steps on both."""
 
     make: Callable[[], Translator]
     backend: str
@@ -139,7 +140,7 @@ class _Runner:
     tally: Tally
 
     def run(self, source: Callable[[Machine], Iterator[Step]]) -> tuple[list[Step], Differs | None]:
-        """The steps that were made, and the difference that ended them, if any."""
+        """Return the steps that ran, and the difference that stopped them, if any."""
         with _removed(self.directory()) as root, _umask(0o022):
             return anyio.run(self._run, os.fsencode(root), source, backend=self.backend)
 
@@ -154,7 +155,7 @@ class _Runner:
                     for step in source(machine):
                         await machine.make(step)
                     await machine.compare_all()
-            except Differs as error:  # kept aside: a graph wraps what its body raises
+            except Differs as error:  # not propagated, because a graph wraps exceptions from its body
                 differs = error
             except TimeoutError:
                 differs = Differs(f"no end after {SECONDS_MAX:g} s")
@@ -170,7 +171,7 @@ def _removed(root: str | os.PathLike[str]) -> Iterator[str | os.PathLike[str]]:
         os.chmod(root, 0o755)
         yield root
     finally:
-        for above, directories, _ in os.walk(root):  # from the top: each gets its permissions before it is entered
+        for above, directories, _ in os.walk(root):  # top-down, so each is made accessible before it is entered
             for name in directories:
                 with suppress(OSError):
                     os.chmod(os.path.join(above, name), 0o700)

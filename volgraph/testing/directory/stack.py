@@ -1,4 +1,4 @@
-"""The side of the stack: each step through the Volume API, or as a fop where the API has no method."""
+"""The tested side of the comparison: each step uses the `Volume` API, or a fop where the API has no method."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .plain import SEEKS, Seen, sane, seen
 
 @attrs.define
 class Listing:
-    """An unfinished listing: its next offset, and the names so far."""
+    """A directory listing in progress: the next offset, and the names read so far."""
 
     fd: Fd
     offset: int = 0
@@ -31,7 +31,7 @@ def place(path: bytes) -> bytes:
 
 @attrs.define(eq=False)
 class StackedDirectory:
-    """Each step is a method, as in `PlainDirectory`."""
+    """A volume with one method per step, as in `PlainDirectory`."""
 
     volume: Volume
     files: dict[int, File] = attrs.field(factory=dict)
@@ -41,7 +41,7 @@ class StackedDirectory:
     def _caller(self) -> Any:
         return self.volume._caller
 
-    # --- names -------------------------------------------------------------------------------------------------------
+    # --- directory entries -------------------------------------------------------------------------------------------
 
     async def mkdir(self, path: bytes, mode: int) -> None:
         await self.volume.mkdir(place(path), mode)
@@ -85,7 +85,10 @@ class StackedDirectory:
         return Listing(fd)
 
     async def list_more(self, stream: int, size: int) -> None:
-        """Offsets of a listing are those of one copy. If that copy goes away (ENOTCONN), the listing begins again."""
+        """Read the next batch of a listing.
+
+        Offsets are specific to one replica, so the listing restarts if that replica goes offline (ENOTCONN).
+        """
         listing = self.streams.get(stream)
         if listing is None:
             raise fail(errno.EBADF, stream)

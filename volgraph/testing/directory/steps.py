@@ -1,8 +1,8 @@
-"""The steps of `like_a_directory`, and how they are drawn.
+"""The steps of `like_a_directory`, and how they are generated.
 
-A step is a tuple that can be printed and replayed: `("rename", b"a", b"d/b")`. Some random bytes are drawn for each.
-When the turn of a step comes, its first byte chooses the operation, and the others choose among the objects that exist
-then. So most steps concern existing objects.
+A step is a tuple that can be printed and replayed: `("rename", b"a", b"d/b")`. Each step is drawn as a few random bytes
+that are only interpreted when it runs. The first byte selects the operation, and the others select among the objects
+that exist at that point, so most steps act on existing objects.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ NAMES = (
     b"b",
     b"c",
     b"n" * 255,
-    b"long" * 64,  # one byte too many
+    b"long" * 64,  # one byte too long
     "ü".encode() * 127,
     b"new\nline",
     b"...",
@@ -70,7 +70,7 @@ STEPS_OF_A_PLAN = (40, 80)
 
 @attrs.define
 class Scene:
-    """The choices of a step: the names in use, and the paths of existing directories and of other objects."""
+    """What a step can choose from: the names in use, and the paths of existing directories and other objects."""
 
     names: Sequence[bytes]
     directories: Sequence[bytes]
@@ -95,7 +95,7 @@ class Dice:
     # --- paths -------------------------------------------------------------------------------------------------------
 
     def there(self) -> bytes:
-        """An existing path. Half the time it is one of the first three, so that steps concern the same objects."""
+        """Pick an existing path. Half the time it is one of the first three, so that steps hit the same objects."""
         paths = [*self.scene.others, *self.scene.directories]
         return self.pick(self.pick((paths, paths[:3])))
 
@@ -103,24 +103,24 @@ class Dice:
         return self.pick(self.scene.directories)
 
     def file(self) -> bytes:
-        """Mostly an object that is no directory."""
+        """Pick a path that is usually not a directory."""
         return self.pick(self.scene.others or self.scene.directories) if self.pick(range(4)) else self.path()
 
     def folder(self) -> bytes:
-        """Mostly a directory."""
+        """Pick a path that is usually a directory."""
         return self.directory() if self.pick(range(4)) else self.path()
 
     def beside(self) -> bytes:
-        """A name in an existing directory, free or taken. A few end with a slash or a dot."""
+        """Pick a name, used or unused, in an existing directory. A few end in a slash or a dot."""
         path = self._joined(self.directory(), self.pick(self.scene.names))
         return path + self.pick((b"",) * 14 + (b"/", b"/."))
 
     def path(self) -> bytes:
-        """Mostly an existing path, now and then a strange one."""
+        """Pick a path that usually exists, and is occasionally unusual."""
         return self.pick((self.there, self.there, self.there, self.there, self.beside, self.beside, self.odd))()
 
     def odd(self) -> bytes:
-        """A path through a file or a symlink, back through `..`, or with a slash at the end."""
+        """Pick a path that passes through a file or symlink, contains `..` or `.`, or ends in a slash."""
         path = self.there()
         forms = (path + b"/" + self.pick(self.scene.names), path + b"/../" + path, b"./" + path, path + b"/")
         odd = self.pick(forms)
@@ -131,10 +131,10 @@ class Dice:
         path = directory + b"/" + name if directory else name
         return path if len(path) <= PATH_BYTES_MAX else name
 
-    # --- all else ----------------------------------------------------------------------------------------------------
+    # --- other arguments ---------------------------------------------------------------------------------------------
 
     def target(self) -> bytes:
-        """The target of a symlink: beside it, below it, above it, or nowhere."""
+        """Pick a symlink target: beside, below or above the link, or dangling."""
         name, path = self.pick(self.scene.names), self.there()
         nowhere = b"/nowhere/at/all"
         down, slash = name + b"/" + name, name + b"/"
@@ -167,7 +167,10 @@ def _makedirs(dice: Dice) -> Step:
 
 
 def _chown(dice: Dice) -> Step:
-    """At least one of uid and gid changes. With neither, a kernel still removes set-user-id, and a fop does nothing."""
+    """Draw a chown that sets at least one of uid and gid.
+
+    With neither, the kernel still clears the set-user-ID bit, whereas the fop does nothing.
+    """
     owners = [(uid, gid) for uid in dice.scene.owners for gid in dice.scene.owners if (uid, gid) != (-1, -1)]
     return dice.path(), *dice.pick(owners), dice.follow()
 
@@ -238,12 +241,12 @@ NEEDS_A_FILE = frozenset(("close", "pread", "pwrite", "read", "write", "seek", "
 NEEDS_A_FILE |= {"ftruncate", "fstat", "fchmod", "futime", "fsync"}
 
 ALWAYS = ("mkdir", "open", "write_bytes")
-"""In use in every example: the other steps need their files and directories."""
+"""Operations enabled in every example, because the other steps need the files and directories they create."""
 OPERATIONS = tuple(_DRAWN)
 _FIRST_OF = {"getxattr": "setxattr", "listxattr": "setxattr", "removexattr": "setxattr", "list_more": "list_start"}
-"""Operations that are in use only together with another one."""
+"""Maps an operation to the one that determines whether it is enabled."""
 WHERE_OWNERS_COUNT = ("chown",)
-"""Left out if the stack allows an ordinary user what a kernel forbids."""
+"""Operations excluded if the stack lets an unprivileged user do what the kernel forbids."""
 
 _BYTES_PER_STEP = 16
 
@@ -270,7 +273,7 @@ class Plan:
         return [each for each in possible if _FIRST_OF.get(each, each) in used or each in ALWAYS]
 
     def play(self, possible: Sequence[str], scene: Callable[[], Scene]) -> Iterator[Step]:
-        """The steps. Each is chosen when its turn comes."""
+        """Yield the steps. Each is chosen just before it runs."""
         operations = self.operations(possible)
         for drawn in self.steps:
             operation, now = operations[drawn[0] % len(operations)], scene()
@@ -282,7 +285,9 @@ class Plan:
 
 
 def plans() -> SearchStrategy[Plan]:
-    """Hypothesis draws only the seed of a random generator, which draws the plan. If Hypothesis drew the plan, it would
-    mutate earlier ones, and its examples would be too much alike. It need not shrink plans either: `runs` shrinks
-    steps."""
+    """Return a strategy for plans in which Hypothesis draws only the seed of a random generator.
+
+    If Hypothesis drew the plan itself, it would mutate earlier plans, and its examples would be too similar. It need
+    not shrink plans either, because `like_a_directory` shrinks the steps.
+    """
     return st.randoms(use_true_random=True).map(Plan.drawn)

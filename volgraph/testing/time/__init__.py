@@ -1,1 +1,1 @@
-"""Virtual time and a simulated network, in place of the clock and sockets."""
+"""Virtual time and a simulated network, which replace the real clock and sockets."""

@@ -1,10 +1,10 @@
-"""Simulated runs: virtual time, a seeded scheduler, one thread, no sockets.
+"""Deterministic simulation: virtual time, a seeded scheduler, one thread and no sockets.
 
     finished = run(main, seed=7)                     # on asyncio; backend="trio" for the other one
     finished.trace                                   # equal for equal seeds, on every machine
 
 `SimLoop` uses private names of asyncio (`_run_once`, `_ready`, `_stopping` and a handle's `_callback`). A test fails if
-a release of Python lacks one of them.
+a Python release lacks one of them.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ TURNS_MAX = 100_000
 
 @attrs.define
 class Finished(Generic[R]):
-    """How a simulated run ended. `seconds` is virtual time."""
+    """The result of a simulated run. `seconds` is the elapsed virtual time."""
 
     value: R
     trace: str
@@ -51,11 +51,11 @@ def run(
     steps_max: int = STEPS_MAX,
     steps_in_all_max: float = math.inf,
 ) -> Finished[R]:
-    """Run `main()` under virtual time; the seed decides the order in which ready tasks run.
+    """Run `main()` under virtual time. The seed determines the order in which ready tasks run.
 
-    SimDeadlock when all tasks wait and no timer is set; SimLivelock after `steps_max` steps without time passing,
-    or `steps_in_all_max` in all.
-    An error that escapes carries a note with the seed and the trace.
+    Raise `SimDeadlock` if all tasks are blocked and no timer is set. Raise `SimLivelock` after `steps_max` task steps
+    without time advancing, or after `steps_in_all_max` steps in total. An exception that propagates carries a note with
+    the seed and the trace.
     """
     if backend not in BACKENDS:
         raise ValueError(f"backend {backend!r} is not one of {', '.join(BACKENDS)}")
@@ -69,7 +69,8 @@ def run(
                 return Finished(value, transcript.digest, transcript.steps, transcript.now)
             with asyncio.Runner(loop_factory=lambda: SimLoop(random.Random(seed), transcript)) as runner:
                 value = runner.run(main())
-                # Now, as the runner closes the generators that Python's collector has left, and their number varies.
+                # Take the trace before the runner exits: it then closes the generators that have not been garbage
+                # collected, and their number varies.
                 return Finished(value, transcript.digest, transcript.steps, transcript.now)
         except Exception as error:
             error.add_note(
@@ -101,10 +102,10 @@ def call_later(seconds: float, callback: Callable[[], None]) -> None:
 
 
 class SimLoop(asyncio.SelectorEventLoop):
-    """Runs one task step at a time, which `rng` chooses among the ready ones. If none is ready, time jumps to the next
-    timer.
+    """An event loop that runs one task step at a time, chosen by `rng` from the ready tasks.
 
-    Only task steps change places. All other callbacks keep their order, because asyncio itself relies on it.
+    When nothing is ready, time jumps to the next timer. Only task steps are reordered. All other callbacks keep their
+    order, because asyncio itself relies on it.
     """
 
     _ready: deque[asyncio.Handle]
@@ -125,7 +126,7 @@ class SimLoop(asyncio.SelectorEventLoop):
         self._broken: BaseException | None = None
 
     def _make_self_pipe(self) -> None:
-        """No thread and no signal ever wakes this loop. Without the pipe it is made in half the time."""
+        """Skip the self-pipe, since no thread or signal ever wakes this loop. That halves the time to create it."""
         self._ssock = self._csock = None
 
     def _close_self_pipe(self) -> None: ...
@@ -136,7 +137,7 @@ class SimLoop(asyncio.SelectorEventLoop):
     def call_at(
         self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        """As asyncio's, but the heap compares numbers and not handles, which takes much longer."""
+        """Like asyncio's `call_at`, but the heap compares numbers, which is much faster than comparing handles."""
         timer = asyncio.TimerHandle(when, callback, args, self, context)
         heappush(self._timers, (when, next(self._timers_set), timer))
         return timer
@@ -150,10 +151,10 @@ class SimLoop(asyncio.SelectorEventLoop):
         raise RuntimeError(NO_THREADS)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """End the run with an error that asyncio would only log: one of a callback, or one that no task fetched.
+        """Abort the run on errors that asyncio would only log: callback errors and unretrieved future exceptions.
 
-        But a refusal or a cancellation that no task fetched is no fault: before Python 3.12 a cancelled
-        `asyncio.wait_for` leaves that of its `asyncio.gather` behind.
+        An unretrieved `OSError` or `CancelledError` is ignored. Before Python 3.12, cancelling an `asyncio.wait_for`
+        leaves the cancellation of its `asyncio.gather` unretrieved.
         """
         error = context.get("exception") or RuntimeError(context["message"])
         if "future" not in context or not isinstance(error, (OSError, asyncio.CancelledError)):
@@ -189,7 +190,7 @@ class SimLoop(asyncio.SelectorEventLoop):
             raise broken
 
     def _count_turn(self) -> None:
-        """Callbacks that only start each other are a livelock too: a task that refuses to end may cause it."""
+        """Detect a livelock of callbacks that only schedule each other, as when a task refuses to terminate."""
         self._turns_without_steps += 1
         if self._turns_without_steps > TURNS_MAX:
             self._turns_without_steps = 0
@@ -201,12 +202,12 @@ class SimLoop(asyncio.SelectorEventLoop):
         task = handle._callback.__self__  # type: ignore[attr-defined]
         try:
             self._transcript.step(self._now, number, getattr(task.get_coro(), "__qualname__", "?"))
-        except SimLivelock as stuck:  # raised after this step: without it the task would wait for ever
+        except SimLivelock as stuck:  # deferred until this step has run, or the task would block forever
             self._broken = self._broken or stuck
         handle._run()
 
     def _number(self, task: asyncio.Task[Any]) -> int:
-        """Tasks are ordered by their making: a set of tasks, such as cancellation uses, has no order of its own."""
+        """Return the task's creation number, which orders tasks that come from a set, as in cancellation."""
         number = self._numbers.get(task)
         if number is None:
             self._numbers_given += 1

@@ -1,4 +1,4 @@
-"""A network in memory, in virtual time: hosts, listeners and connections that keep the order of their bytes.
+"""An in-memory network under virtual time, with hosts, listeners and ordered byte streams.
 
     network = SimNetwork(seed=7)
     client, server = network.at("client"), network.at("brick-a")     # what each host's graph gets as its network seam
@@ -6,14 +6,15 @@
 
 Messages are split into pieces of seeded size, and each piece gets its own arrival time: a seeded delay plus the latency
 of its link (`set_latency`). Any number of pieces can be in flight; each direction of a connection keeps their order.
-`bytes_sent` counts the traffic of each host. Faults:
+`bytes_sent` counts the traffic of each host. The faults are:
 
-- `cut`: the connections between two hosts break; both sides hear ECONNRESET, bytes under way are lost.
-- `black_hole`: the connections between two hosts stay open, and nothing passes on them ever again; new ones work.
-- `partition`: nothing passes between two hosts, and neither side is told; after `mend` the held bytes arrive.
-  In both cases each side hears ETIMEDOUT after `patience` seconds of silence, as with TCP.
-- `refuse`: a host takes no new connections (ECONNREFUSED).
+- `cut`: the connections between two hosts break. Both sides get ECONNRESET, and bytes in flight are lost.
+- `black_hole`: the connections between two hosts stay open but drop all traffic from then on. New ones work.
+- `partition`: no traffic passes between two hosts, and neither is notified. The held bytes arrive after `mend`.
+- `refuse`: a host rejects new connections with ECONNREFUSED.
 - `freeze`: a host neither reads nor sends for some seconds, like a stopped process. It executes its requests late.
+
+With `black_hole` and `partition`, both sides get ETIMEDOUT after `patience` seconds of silence, as with TCP.
 """
 
 from __future__ import annotations
@@ -40,17 +41,17 @@ from .transcript import note
 
 DELAY_SECONDS: Final = (0.0002, 0.002)
 PATIENCE_SECONDS: Final = 60.0
-"""After so much silence TCP gives a connection up, by its keep-alive or its user timeout."""
+"""The length of silence after which TCP drops a connection, by keepalive or user timeout."""
 LOOPBACK = frozenset(["localhost", "127.0.0.1", "::1"])
 TIMER_RESOLUTION: Final = 1e-9
 """Rounding can make a timer fire this many seconds early."""
 FIRST_PORT = 49152
 SPOILED = 0xDD
-"""A buffer is only valid during `received`: afterwards it is overwritten with this byte."""
+"""A buffer is valid only during `received`. Afterwards it is overwritten with this byte."""
 
 
 class SimNetwork:
-    """The wires between all hosts of one simulation. `delay`: least and most seconds of one way."""
+    """The links between all hosts of one simulation. `delay` is the minimum and maximum one-way delay in seconds."""
 
     def __init__(
         self, seed: int, delay: tuple[float, float] = DELAY_SECONDS, patience: float = PATIENCE_SECONDS
@@ -60,11 +61,11 @@ class SimNetwork:
         self._patience = patience
         self._listeners: dict[tuple[str, int], SimListener] = {}
         self._paths: dict[str, tuple[str, int]] = {}
-        """Where each unix socket leads. All hosts see the same ones, as the processes of one machine do."""
+        """Maps each unix socket path to its host and port. All hosts share these, like processes on one machine."""
         self._ports = count(FIRST_PORT)
         self._connections: list[tuple[SimConnection, SimConnection]] = []
         self._apart: dict[frozenset[str], float] = {}
-        """Pairs of hosts between which nothing passes, and since when."""
+        """Maps each partitioned pair of hosts to the time at which the partition began."""
         self._refusing: set[str] = set()
         self._dead: set[str] = set()
         self._mended: ReplyFuture[None] = ReplyFuture()
@@ -74,7 +75,7 @@ class SimNetwork:
         """The bytes that each host has sent, whether or not they arrived."""
 
     def at(self, host: str) -> SimHost:
-        """The network as one host sees it."""
+        """Return the network as seen from `host`."""
         return SimHost(self, host)
 
     def set_latency(self, one: str, other: str, seconds: float, back: float | None = None) -> None:
@@ -101,7 +102,7 @@ class SimNetwork:
             far.broken(errno.ECONNRESET, self.delay())
 
     def black_hole(self, one: str, other: str) -> None:
-        """Let nothing pass any more on the present connections between two hosts. Neither side is told."""
+        """Silently drop all further traffic on the existing connections between two hosts."""
         note(f"black hole {one} {other}")
         for near, far in self._between(one, other):
             for side in (near, far):
@@ -115,7 +116,7 @@ class SimNetwork:
         call_later(self._patience, partial(self._give_up, one, other, since))
 
     def partition_matrix(self, reachable: dict[str, Sequence[str]], servers: Sequence[str]) -> None:
-        """Let each client reach exactly the servers that `reachable` names for it."""
+        """Let each client reach exactly those of `servers` that `reachable` lists for it."""
         for client, servers_reached in reachable.items():
             for server in servers:
                 if server in servers_reached:
@@ -132,7 +133,7 @@ class SimNetwork:
         self._refusing.discard(host)
 
     def crash(self, host: str) -> None:
-        """End a host's listeners and all its connections."""
+        """Close a host's listeners and reset all its connections."""
         note(f"crash {host}")
         self._frozen_until.pop(host, None)
         for key in [key for key in self._listeners if key[0] == host]:
@@ -143,7 +144,7 @@ class SimNetwork:
                 far.broken(errno.ECONNRESET, self.delay())
 
     def die(self, host: str) -> None:
-        """As `crash`, and the host cannot connect to another until `revive`."""
+        """Like `crash`, but also prevent the host from connecting until `revive`."""
         self._dead.add(host)
         self.crash(host)
 
@@ -174,14 +175,14 @@ class SimNetwork:
         return self.frozen_for(sender) + self.delay() + self._latency.get((sender, receiver), 0.0)
 
     def frozen_for(self, host: str) -> float:
-        """The number of seconds until the host thaws; 0 if it is not frozen."""
+        """Return the number of seconds until the host resumes, or 0 if it is not frozen."""
         return max(0.0, self._frozen_until.get(host, 0.0) - now())
 
     def apart(self, one: str, other: str) -> bool:
         return frozenset((one, other)) in self._apart
 
     def pieces(self, data: bytes) -> list[bytes]:
-        """The pieces in which the bytes arrive: mostly one, sometimes two."""
+        """Split the data into the pieces in which it arrives: usually one, sometimes two."""
         if len(data) < 2 or self._rng.random() < 0.75:
             return [data]
         at = self._rng.randrange(1, len(data))
@@ -211,13 +212,13 @@ class SimNetwork:
         note(f"connected {far.peer} to {near.peer}")
         try:
             await anyio.sleep(self.transit_time(to, host))
-        except BaseException:  # the caller was cancelled, and never gets the connection: it is closed here
+        except BaseException:  # the caller was cancelled and never gets the connection, so close it here
             near.close()
             raise
         return near
 
     def listen_at(self, path: str, host: str, accept: Callable[[Connection], Receiver]) -> SimListener:
-        """Take connections at the path of a unix socket."""
+        """Listen on the unix socket `path`."""
         path = os.path.realpath(path)
         if self._paths.get(path) in self._listeners:
             raise fail(errno.EADDRINUSE, path)
@@ -237,11 +238,11 @@ class SimNetwork:
             del self._listeners[listener.host, listener.port]
 
     def drop_ended(self) -> None:
-        """Forget the connections that are over on both sides."""
+        """Forget the connections that are closed on both sides."""
         self._connections = [pair for pair in self._connections if not (pair[0].over and pair[1].over)]
 
     def _give_up(self, one: str, other: str, since: float) -> None:
-        """End the connections between two hosts, if the partition that began at `since` still lasts."""
+        """Time out the connections between two hosts, if the partition that began at `since` is still in effect."""
         if self._apart.get(frozenset((one, other))) == since:
             for near, far in self._between(one, other):
                 near.broken(errno.ETIMEDOUT)
@@ -263,7 +264,7 @@ class SimHost:
         return await self._network.connect(self.name, self.name if host in LOOPBACK else host, port, receiver)
 
     async def listen(self, host: str, port: int, accept: Callable[[Connection], Receiver]) -> Listener:
-        """An address to bind makes no difference here; the path of a unix socket does."""
+        """Listen on `port`. `host` is ignored unless it is the path of a unix socket."""
         if is_path(host):
             return self._network.listen_at(host, self.name, accept)
         return self._network.listen(self.name, port, accept)
@@ -281,7 +282,7 @@ class SimListener:
 
 
 class SimConnection:
-    """One side of a connection: `send` puts bytes on the way to the far side's receiver."""
+    """One end of a connection. `send` queues bytes for delivery to the other end's receiver."""
 
     far: SimConnection
     receiver: Receiver
@@ -325,7 +326,7 @@ class SimConnection:
         self.close()
 
     def close(self) -> None:
-        """End the connection. Bytes sent from here still arrive; bytes on their way here are lost."""
+        """Close the connection. Bytes already sent still arrive; inbound bytes in flight are lost."""
         if not self.over:
             self._end(None, 0.0)
             if not self._swallowing:
@@ -334,13 +335,13 @@ class SimConnection:
     # --- the receiving side ------------------------------------------------------------------------------------------
 
     def arrived(self) -> None:
-        """The far side has received some of the bytes sent from here."""
+        """Handle the delivery of some bytes sent from this end, and call `drained` once few remain."""
         if self._much_unsent and not self.over and self.unsent <= LITTLE_UNSENT:
             self._much_unsent = False
             self.receiver.drained()
 
     def arriving(self, data: bytes | None) -> None:
-        """Bytes, or None for the end, are on their way here, behind all earlier ones."""
+        """Queue bytes, or None for end of stream, for delivery to this end after all earlier ones."""
         if self.over:
             return
         for piece in [None] if data is None else self._network.pieces(data):

@@ -1,6 +1,8 @@
-"""A simulation refuses threads. Virtual time does not wait for one: its answer would come in time only by chance.
+"""Forbid worker threads in a simulation.
 
-Uses a private name of anyio and one of trio, see `_STARTERS`. A test fails if a release lacks one of them.
+Virtual time does not wait for a thread, so its result would arrive in time only by chance.
+
+This uses one private name of anyio and one of trio (see `_STARTERS`). A test fails if a release lacks either.
 """
 
 from __future__ import annotations
@@ -17,12 +19,12 @@ _STARTERS = {
     "asyncio": ("anyio._backends._asyncio:AsyncIOBackend", "run_sync_in_worker_thread"),
     "trio": ("trio._threads:", "start_thread_soon"),
 }
-"""By backend, the function through which `anyio.to_thread` gets its thread. It never asks the loop for one."""
+"""For each backend, the function through which `anyio.to_thread` gets a thread. It bypasses the loop's executor."""
 
 
 @contextmanager
 def no_threads(backend: str) -> Iterator[None]:
-    """RuntimeError for each call that this thread hands to a worker. Loops in other threads go on as before."""
+    """Raise `RuntimeError` whenever this thread offloads a call to a worker. Loops in other threads are unaffected."""
     home, name = _STARTERS[backend]
     owner = resolve_name(home)
     declared, start, simulating = vars(owner)[name], getattr(owner, name), get_ident()

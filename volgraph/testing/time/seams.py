@@ -1,4 +1,4 @@
-"""The four seams of a simulated host: virtual time, seeded randomness, blocking calls inline, a network in memory."""
+"""The `Seams` of a simulated host: virtual time, seeded randomness, inline blocking calls and an in-memory network."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from .network import SimNetwork
 R = TypeVar("R")
 
 START_NS = 1_767_225_600 * 10**9
-"""Where wall clocks start: 2026-01-01 00:00 UTC."""
+"""The initial wall clock time: 2026-01-01 00:00 UTC."""
 
 
 class SimClock(Clock):
-    """Wall time follows the virtual clock from a fixed date on. `skew_seconds` may be changed at any time."""
+    """A clock whose wall time is a fixed date plus the virtual time. `skew_seconds` may be changed at any time."""
 
     def __init__(self, skew_seconds: float = 0.0) -> None:
         self.skew_seconds = skew_seconds
@@ -29,7 +29,7 @@ class SimClock(Clock):
 
 
 class Inline:
-    """The blocking seam without threads. `run` makes the call at once; awaiting the answer raises the call's error."""
+    """The blocking seam without threads. `run` makes the call immediately; awaiting its result raises any error."""
 
     def __init__(self) -> None:
         self.disk = Disk()
@@ -50,9 +50,9 @@ class Inline:
 
 
 def simulated(seed: int, host: str = "host", network: SimNetwork | None = None, skew_seconds: float = 0.0) -> Seams:
-    """Seams for the graph of one host. Hosts reach each other if they share one `SimNetwork`.
+    """Return the seams for one host's graph. Hosts that share a `SimNetwork` can reach each other.
 
-    Each host has its own random numbers and its own wall clock, so that the clock of one brick alone can be wrong.
+    Each host has its own random generator and its own wall clock, so a single brick's clock can be skewed.
     """
     return Seams(
         clock=SimClock(skew_seconds),

@@ -1,4 +1,4 @@
-"""The events of a simulated run, in order: as a hash that two equal runs share, and the last ones as lines to read."""
+"""The event log of a simulated run: a hash that identical runs share, plus the most recent events as text."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from typing import Any
 
 LINES_KEPT = 40
 STEPS_MAX = 200_000
-"""Task steps without any time passing, after which a run counts as stuck."""
+"""The number of task steps without time advancing after which a run counts as livelocked."""
 
 
 class SimDeadlock(Exception):
-    """Every task waits, and no timer will ever wake one."""
+    """Every task is blocked, and no timer will ever wake one."""
 
 
 class SimLivelock(Exception):
-    """Tasks run and run, and time stands still, or nearly so."""
+    """Tasks keep running, but virtual time advances little or not at all."""
 
 
 class Transcript:
-    """Steps of tasks and notes (deliveries, faults, answers) go into one hash, with their virtual time in seconds."""
+    """A running hash of task steps and notes (deliveries, faults, replies), each with its virtual time in seconds."""
 
     def __init__(self, steps_max: int = STEPS_MAX, steps_in_all_max: float = math.inf) -> None:
         self.steps = 0
@@ -44,7 +44,7 @@ class Transcript:
         return [f"{when:.6f} {text}" for when, text in self._recent]
 
     def step(self, now: float, task: int, name: str) -> None:
-        """A task is about to run. SimLivelock when too many have run since time last passed."""
+        """Record that a task is about to run. Raise `SimLivelock` if a step limit is exceeded."""
         if now > self.now:
             self.now = now
             self._steps_at_this_time = 0
@@ -70,7 +70,7 @@ _current: ContextVar[Transcript | None] = ContextVar("volgraph_simulation", defa
 
 
 def note(text: str) -> None:
-    """Enter a line into the transcript of the current simulation. Outside a simulation nothing happens."""
+    """Add a line to the transcript of the current simulation. Do nothing outside a simulation."""
     transcript = _current.get()
     if transcript is not None:
         transcript.note(text)
@@ -78,7 +78,7 @@ def note(text: str) -> None:
 
 @contextmanager
 def recording(transcript: Transcript) -> Iterator[None]:
-    """All notes of this context, and of the tasks it starts, go into `transcript`."""
+    """Send the notes of this context, and of the tasks it starts, to `transcript`."""
     token = _current.set(transcript)
     try:
         yield
@@ -87,7 +87,7 @@ def recording(transcript: Transcript) -> Iterator[None]:
 
 
 def where(coroutine: Any) -> str:
-    """Where a suspended coroutine waits: the functions of its chain of awaits, and the line of the last."""
+    """Describe where a coroutine is suspended: the functions in its await chain, and the line of the innermost."""
     names, line = [], ""
     while (frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None)) is not None:
         names.append(frame.f_code.co_qualname)

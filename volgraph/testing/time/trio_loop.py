@@ -1,8 +1,9 @@
-"""Simulated runs on trio: a clock that jumps to the next timer when no task is ready, and trio's own shuffle of ready
-tasks, seeded.
+"""Deterministic simulation on trio.
 
-Uses three private names of trio (`_core._run._r`, `._ALLOW_DETERMINISTIC_SCHEDULING`, and `waiting_for_idle` of its
-runner). A test fails if a release of trio lacks one of them.
+The clock jumps to the next timer when no task is ready, and trio's own shuffling of ready tasks is seeded.
+
+This uses three private names of trio (`_core._run._r`, `._ALLOW_DETERMINISTIC_SCHEDULING`, and the runner's
+`waiting_for_idle`). A test fails if a trio release lacks one of them.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def run_on_trio(main: Callable[[], Coroutine[Any, Any, R]], seed: int, transcrip
 
 
 def call_later(seconds: float, callback: Callable[[], None]) -> None:
-    """Call `callback` from the running trio loop, simulated or not."""
+    """Call `callback` after `seconds` on the running trio loop, whether or not it is simulated."""
     clock = trio.lowlevel.current_clock()
     if isinstance(clock, _Simulation):
         clock.call_later(seconds, callback)
@@ -46,8 +47,10 @@ def call_later(seconds: float, callback: Callable[[], None]) -> None:
 
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
-    """Seed the generator by which trio shuffles each batch of ready tasks. Afterwards its state and the switch are as
-    before."""
+    """Seed the generator with which trio shuffles each batch of ready tasks.
+
+    The generator's state and the deterministic scheduling flag are restored on exit.
+    """
     module: Any = trio_run
     shuffler: random.Random = module._r
     before = shuffler.getstate(), module._ALLOW_DETERMINISTIC_SCHEDULING
@@ -61,7 +64,7 @@ def seeded(seed: int) -> Iterator[None]:
 
 
 class _Simulation(trio.abc.Clock, trio.abc.Instrument):
-    """Writes the transcript, moves the time, and ends a run that is stuck."""
+    """A trio clock and instrument that records the transcript, advances time and aborts a stuck run."""
 
     def __init__(self, transcript: Transcript) -> None:
         self._now = 0.0
@@ -101,13 +104,13 @@ class _Simulation(trio.abc.Clock, trio.abc.Instrument):
         heappush(self._timers, (self._now + seconds, next(self._timers_set), callback))
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
-        """Trio asks this when no task is ready. Then time jumps to the next timer, and trio need not sleep."""
+        """Jump to the next timer so that trio need not sleep. Trio calls this when no task is ready."""
         runner: Any = trio_run.GLOBAL_RUN_CONTEXT.runner
-        if runner.waiting_for_idle:  # a task waits for this moment, and runs before time passes
+        if runner.waiting_for_idle:  # a task is waiting for the loop to go idle, and must run before time advances
             return math.inf
         moment = min(deadline, self._timers[0][0]) if self._timers else deadline
         if moment == math.inf:
-            if self._ending:  # trio wakes its own last tasks by real I/O
+            if self._ending:  # trio wakes its own remaining tasks with real I/O
                 return math.inf
             self._end(SimDeadlock(self._who_waits()))
             return 0.0
@@ -120,7 +123,7 @@ class _Simulation(trio.abc.Clock, trio.abc.Instrument):
         try:
             self._transcript.step(self._now, 0, "timer")
             callback()
-        except Exception as error:  # trio would call it an internal error of its own
+        except Exception as error:  # trio would report it as an internal error
             self._end(error)
 
     # --- the transcript ----------------------------------------------------------------------------------------------
@@ -132,7 +135,7 @@ class _Simulation(trio.abc.Clock, trio.abc.Instrument):
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         try:
             self._transcript.step(self._now, self._numbers.get(task, 0), task.name)
-        except SimLivelock as stuck:  # trio only logs what an instrument raises
+        except SimLivelock as stuck:  # trio only logs exceptions from instruments
             self._end(stuck)
 
     def _end(self, verdict: Exception) -> None:
