@@ -1,1 +1,1 @@
-"""What a disk may hold after a loss of power."""
+"""Crash-consistency testing: the states in which a power loss may leave a disk."""

@@ -1,4 +1,4 @@
-"""The calls by which a program changes a folder: each has a number, and may be refused."""
+"""Number the calls with which a program modifies a directory, and inject failures into them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from .model import Log
 from .stamps import Stamps
 
 Place: TypeAlias = tuple[int, bytes]
-"""The directory that has a name, and the name."""
+"""A directory entry: the parent directory's object number, and the name."""
 
 WATCHED = (
     *("open", "mkdir", "mkfifo", "mknod", "symlink", "link", "unlink", "remove", "rmdir", "rename", "replace"),
@@ -28,35 +28,35 @@ WATCHED = (
     *("chmod", "fchmod", "setxattr", "removexattr", "utime"),
     *("fsync", "fdatasync", "sync"),
 )
-"""The functions of `os` that are followed."""
+"""The functions of `os` that are intercepted."""
 
 
 class Call(NamedTuple):
-    """One change that the program asked for."""
+    """One change that the program requested."""
 
     text: str
     subject: str
-    """An fsync of this file or folder makes the change durable."""
+    """The file or directory whose fsync makes the change durable."""
     line: str
-    """Where the program does it, such as `journal.py:12`."""
+    """The call's location in the program, such as `journal.py:12`."""
     refused: int = 0
-    """The errno with which it failed."""
+    """The injected errno, or 0."""
 
 
 @attrs.frozen
 class Refusal:
-    """EIO: this call fails, and none after it. ENOSPC: the disk is full from this call on."""
+    """An injected fault. With EIO, only this call fails. With ENOSPC, the disk is full from this call on."""
 
     call: int
     error: int
 
 
 class GoesOnForever(BaseException):
-    """Ends a program that tries a refused call again and again."""
+    """Aborts a program that retries a failed call forever."""
 
 
 class WatchedFolder:
-    """Knows what is below the folder by its inodes, and counts the calls that change it."""
+    """Tracks the objects below a directory by inode number, and counts the calls that modify them."""
 
     def __init__(self) -> None:
         self._real: dict[str, Callable[..., Any]] = {name: getattr(os, name) for name in WATCHED if hasattr(os, name)}
@@ -72,13 +72,16 @@ class WatchedFolder:
         self.calls: list[Call] = []
         self._stamps = Stamps(self._real["utime"])
         self.unseen: set[str] = set()
-        """The files that were changed past the functions that are followed."""
+        """The files that were modified without going through the intercepted functions."""
 
     @contextmanager
     def following(
         self, folder: str, log: Log, objects: dict[int, int], refusal: Refusal | None = None, most: int = sys.maxsize
     ) -> Iterator[None]:
-        """`objects` has the log's object for each inode. The program is ended after `most` calls."""
+        """Record changes below `folder` in `log` for the duration of the block.
+
+        `objects` maps each inode number to the log's object. The program is aborted after `most` calls.
+        """
         self._device = os.stat(folder).st_dev
         self._refusal, self._is_full, self._most = refusal, False, most
         self.log, self.calls, self._places = log, [], {}
@@ -87,12 +90,15 @@ class WatchedFolder:
         try:
             yield
         finally:
-            self._objects = {}  # what the program still does is not followed
+            self._objects = {}  # stop recording anything that the program still does
 
     @contextmanager
     def _change(self, text: str, thing: int, path: Any = None, room: bool = False) -> Iterator[None]:
-        """One numbered call, which an fsync of `thing` makes durable. `room`: it fails on a full disk. If it fails by
-        itself, it has changed nothing, and does not count."""
+        """Record one numbered call, which an fsync of `thing` makes durable.
+
+        `room` means that the call fails on a full disk. If the real call fails on its own, it has changed nothing and
+        is not counted.
+        """
         with self._lock:
             if self.log.calls == self._most:
                 raise GoesOnForever
@@ -111,7 +117,7 @@ class WatchedFolder:
 
     @contextmanager
     def _touching(self, path: Any, dir_fd: int | None = None, as_it_is: bool = False) -> Iterator[None]:
-        """Around a real call that may give a file a new time, which would hide an unseen change before it."""
+        """Wrap a real call that may update a file's mtime, which would hide an earlier unobserved change."""
         st = found(path, dir_fd, follow_symlinks=True)
         thing = self._known(st) if st and stat.S_ISREG(st.st_mode) else None
         if thing is None:
@@ -120,11 +126,14 @@ class WatchedFolder:
         with self._lock:
             self.look_at(self._said(thing), found(path, dir_fd, follow_symlinks=True))
             yield
-            with suppress(OSError):  # another process has removed the file
+            with suppress(OSError):  # another process removed the file
                 self._stamps.stamp(path, dir_fd, as_it_is)
 
     def look_at(self, name: str, st: os.stat_result | None) -> None:
-        """Note the file if it was made or changed unseen. A file without a name is nothing after a crash."""
+        """Add the file to `unseen` if it was created or modified unobserved.
+
+        Unlinked files are ignored, since they do not survive a crash.
+        """
         if st and stat.S_ISREG(st.st_mode) and st.st_nlink and not self._stamps.has(st):
             self.unseen.add(name)
 
@@ -137,7 +146,7 @@ class WatchedFolder:
         return refusal.error if number == refusal.call else 0
 
     def _fills_up(self) -> bool:
-        """The next write is the first that has not enough room."""
+        """Return whether the next write is the first to run out of space, and if so mark the disk as full."""
         first = self._error(self.log.calls + 1, room=True) == errno.ENOSPC and not self._is_full
         self._is_full = self._is_full or first
         return first
@@ -153,7 +162,7 @@ class WatchedFolder:
         return st and self._known(st)
 
     def _place(self, path: Any, dir_fd: int | None = None) -> Place | None:
-        """The name, if it is below the folder: in a directory that the log knows."""
+        """Return the directory entry for `path`, or None if its parent is not a directory that the log knows."""
         above, name = os.path.split(os.fsencode(path).rstrip(b"/"))
         directory = self._at(above or b".", dir_fd) if self._objects else None
         return None if directory is None else (directory, name)

@@ -1,4 +1,4 @@
-"""Interrupts a program that does not end."""
+"""Interrupt a program that hangs."""
 
 from __future__ import annotations
 
@@ -14,22 +14,25 @@ from types import FrameType
 from ..blamed import innermost, line_of
 
 AGAIN_SECONDS = 1.0
-"""An interrupted program may wait again, as in a `finally` that joins a thread."""
+"""The interval between repeated interrupts. A program may block again, as in a `finally` that joins a thread."""
 DEBUGGERS = {"bdb", "pydevd"}
 
 
 class Overdue(Exception):
-    """The text says where the program was."""
+    """The deadline passed. The message says where the program was."""
 
 
 class _Interrupt(BaseException):
-    """Passes the `except Exception` of the program."""
+    """A `BaseException`, so that the program's `except Exception` does not catch it."""
 
 
 @contextmanager
 def deadline(seconds: float) -> Iterator[None]:
-    """Overdue if the block takes longer. Only a signal ends a wait for a lock, and only in the main thread: in any
-    other there is no deadline. An alarm that was set before, as by pytest-timeout, goes on afterwards."""
+    """Raise `Overdue` if the block takes longer than `seconds`.
+
+    Only a signal can interrupt a wait for a lock, and only in the main thread, so other threads have no deadline. An
+    alarm that was already set, for example by pytest-timeout, is restored afterwards.
+    """
     __tracebackhide__ = True
     before = signal.getsignal(signal.SIGALRM)
     if seconds == math.inf or before is None or threading.current_thread() is not threading.main_thread():

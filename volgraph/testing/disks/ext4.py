@@ -1,4 +1,4 @@
-"""What ext4 keeps after a loss of power, mounted with its defaults: more than POSIX promises."""
+"""What ext4 with its default mount options preserves after a power loss, which is more than POSIX guarantees."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ from .model import Key, Log
 
 @attrs.define(eq=False)
 class Ext4Log(Log):
-    """Names and attributes go through one journal, in the order of their changes. So
+    """A log in which changes to directory entries and attributes go through one ordered journal.
 
-    - a later one is kept only with all earlier ones, also of other files;
-    - an fsync of a file also saves all of them up to the last change of that file;
-    - a file that replaces another by a rename has its data on the disk before its new name (`auto_da_alloc`).
+    As a result:
 
-    A rename does not wait for data that a failed fsync was to save: Linux takes them for written, on ext4 too.
+    - such a change persists only together with all earlier ones, including those of other files;
+    - an fsync of a file also persists all such changes up to that file's last change;
+    - when a rename replaces a file, the new file's data reaches the disk before its new name (`auto_da_alloc`).
+
+    A rename does not wait for data that was covered by a failed fsync. Linux treats that data as written, even on ext4.
     """
 
     def add(self, changes: dict[Key, Any]) -> None:

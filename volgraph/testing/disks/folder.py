@@ -1,4 +1,4 @@
-"""What is in a folder, or would be in it after a loss of power."""
+"""The contents of a real directory, or of a disk image after a power loss."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from .model import ROOT, Image
 
 class Found(NamedTuple):
     mode: int
-    """With the bits of its type."""
+    """Includes the file type bits."""
     data: bytes
-    """Of a file; or the target of a symlink."""
+    """The contents of a file, or the target of a symlink."""
     first: str
-    """The first of its paths: two names of one file have the same."""
+    """The object's first path, which is the same for all hard links to it."""
     xattrs: frozenset[tuple[str, bytes]] = frozenset()
-    """Only of an image."""
+    """Only filled in for an image."""
 
     def __str__(self) -> str:
         if stat.S_ISDIR(self.mode):
@@ -29,7 +29,7 @@ class Found(NamedTuple):
 
 
 Contents: TypeAlias = dict[str, Found]
-"""By path below the folder."""
+"""Maps each relative path to what is there."""
 
 
 def contents_of_image(image: Image) -> Contents:
@@ -46,7 +46,7 @@ def contents_of_image(image: Image) -> Contents:
 
 
 def contents_of_folder(folder: str) -> Contents:
-    """Sockets are left out: they hold nothing."""
+    """Read a real directory tree. Sockets are skipped, because they hold no data."""
     firsts: dict[int, str] = {}
     found: Contents = {}
     for path in _below(folder):
@@ -74,7 +74,7 @@ def _data(path: str, mode: int) -> bytes:
 
 
 def differences(one: Contents, other: Contents) -> list[str]:
-    """The paths at which two folders differ. Which of the paths of one file is its first does not count."""
+    """Return the paths whose mode or data differ. `first` and `xattrs` are not compared."""
     return sorted(path for path in one.keys() | other.keys() if _plain(one.get(path)) != _plain(other.get(path)))
 
 

@@ -1,4 +1,4 @@
-"""The states in which a loss of power may leave a folder, the simple ones first."""
+"""Enumerate the states in which a power loss may leave a directory, simplest first."""
 
 from __future__ import annotations
 
@@ -14,42 +14,42 @@ import attrs
 from .model import Image, Log
 
 DRAWN = 100
-"""So many sets of lost effects of one size are tried after one call."""
+"""The maximum number of sets of lost effects to try for each set size and crash point."""
 PAGE = 4096
 """The pages of one write may reach the disk in any order."""
 PAGES_MAX = 8
-"""Of a write with more pages, so many are lost in turn: the first, the last, and some between them."""
+"""The maximum number of pages of one write to lose in turn. The first and the last are always among them."""
 
 
 class Page(NamedTuple):
-    """The part of a write that lies in one page of its file."""
+    """The part of a write that falls within one page of its file."""
 
     write: int
-    """The number of the effect."""
+    """The number of the write's effect."""
     number: int
-    """The first page of the file is 0."""
+    """The page's index in the file, counting from 0."""
 
 
 @attrs.frozen
 class Loss:
-    """The power goes after so many calls."""
+    """A power loss after the first `calls` calls."""
 
     calls: int
     lost: frozenset[int] = frozenset()
     """The effects that did not reach the disk."""
     half: bool = False
-    """Half of the last write did."""
+    """Whether only the first half of the last write reached the disk."""
     page: Page | None = None
-    """All of a write did but this page."""
+    """The only page of its write that did not reach the disk, if any."""
 
     @property
     def harmed(self) -> frozenset[int]:
-        """The effects that are lost, or lack a page."""
+        """The effects that are lost or are missing a page."""
         return self.lost | {self.page.write} if self.page else self.lost
 
     @property
     def loses(self) -> bool:
-        """Less is left than if the program is only killed."""
+        """Whether anything is lost that would have survived if the process had only been killed."""
         return bool(self.harmed or self.half)
 
     def image(self, log: Log) -> Image:
@@ -62,11 +62,11 @@ class Loss:
         image = log.image(kept, torn=last)
         ((_, thing, at), data) = next(iter(log.effects[last].changes.items()))
         if at + len(data) == len(image.data[thing]) and ("size", thing) in log.effects[last - 1].changes:
-            image.apply({("size", thing): at + len(data) // 2})  # the file had not grown yet
+            image.apply({("size", thing): at + len(data) // 2})  # the file had not grown to its full size yet
         return image
 
     def text(self, log: Log) -> str:
-        """As in `power 15 without 10 13:data`. `read` reads it. `kill 15`: nothing is lost."""
+        """Format the loss for `read`, as in `power 15 without 10 13:data`, or `kill 15` if nothing is lost."""
         lost = []
         for call, effects in _by_call(log, self.calls).items():
             gone = self.lost.intersection(effects)
@@ -92,8 +92,10 @@ def _image_without(page: Page, log: Log, kept: set[int]) -> Image:
 
 
 def read(text: str, log: Log, names: Sequence[str]) -> Loss:
-    """The loss that a text describes. `names` has what each call did. ValueError if there is no such loss: the program
-    may have changed since then."""
+    """Parse the text form of a loss. `names` describes each call, for error messages.
+
+    Raise `ValueError` if the log allows no such loss, for example because the program has changed.
+    """
     __tracebackhide__ = True
     found = re.fullmatch(r"kill (\d+)|power (\d+) without((?: \d+(?::data|:half|:page\d+)?)+)", text)
     if found is None:
@@ -131,8 +133,11 @@ def _by_call(log: Log, calls: int) -> dict[int, list[int]]:
 
 
 def losses(log: Log, cuts: Sequence[int], rng: random.Random) -> Iterator[Loss]:
-    """First nothing is lost, then all that may be, then one effect, a page of a write, two effects... Of many sets some
-    are drawn."""
+    """Yield losses for each crash point in `cuts`, simplest first.
+
+    The order is: nothing lost; all unsynced effects lost, or the last write torn; one effect; one page of a write; two
+    effects, and so on. Where there are too many combinations, a random sample is used.
+    """
     loose = {cut: [n for n in range(log.made(cut)) if n not in pinned] for cut in cuts for pinned in [log.pinned(cut)]}
     yield from map(Loss, cuts)
     for cut in cuts:
@@ -155,7 +160,7 @@ def losses(log: Log, cuts: Sequence[int], rng: random.Random) -> Iterator[Loss]:
 
 
 def with_dependents(log: Log, calls: int, lost: Iterable[int]) -> frozenset[int]:
-    """These effects, and all that cannot be on the disk without them."""
+    """Return the given effects and all effects that cannot persist without them."""
     gone = set(lost)
     for number in range(log.made(calls)):
         if log.effects[number].needs & gone:
@@ -169,7 +174,7 @@ def is_legal(log: Log, loss: Loss) -> bool:
 
 
 def _pages(log: Log, effect: int) -> range:
-    """The pages of a write, if it has more than one."""
+    """Return the pages that an effect writes, or an empty range unless it is a write that spans several."""
     key, data = next(iter(log.effects[effect].changes.items()))
     pages = range(key[2] // PAGE, (key[2] + len(data) - 1) // PAGE + 1) if key[0] == "data" else range(0)
     return pages if len(pages) > 1 else range(0)

@@ -1,20 +1,20 @@
-"""A model of the states in which a disk may be left by a loss of power. It is a journaling file system that keeps no
-more than it must.
+"""A model of the states in which a power loss may leave a disk.
 
-A `Log` has the changes that each call of a brick made, in order, and which of them were synced. A crash keeps all
-synced changes, and of the others any subset that these rules allow:
+It describes a journaling file system that persists no more than it must. A `Log` records, in order, the changes made by
+each system call of a brick, and which of them were synced. A crash preserves all synced changes, and any subset of the
+others that these rules allow:
 
-- changes of one directory entry, of one attribute and of one size are kept in order: a later one needs the earlier;
-- an entry is kept only with the attributes (mode, owner, xattrs, the target of a symlink) that its object had when the
-  entry was made, but without the object's data: metadata are journaled in order, data are not;
-- a rename is one change, as a link, an unlink and a mkdir are;
-- a directory is removed only after the entries in it;
-- data may be missing where the size is kept (zeros are read), and the last write may be torn;
-- the sidecar's database is at one of its commits, not older than the last one synced.
+- Changes to the same directory entry, attribute or file size persist in order: a later one requires the earlier.
+- An entry persists only together with the attributes (mode, owner, xattrs, symlink target) that its object had when the
+  entry was created, but it does not require the object's data. Metadata is journaled in order; data is not.
+- A rename is atomic, as are a link, an unlink and a mkdir.
+- The removal of a directory persists only after the removal of its entries.
+- The size may persist without the data, which then reads as zeros, and the last write may be torn.
+- The sidecar database is at one of its commits, no older than the last synced one.
 
-fsync of a file makes its data, size and attributes durable; fdatasync its data and size; syncfs everything. fsync of a
-directory makes its entries and attributes durable, and of the named objects only what the second rule says. After an
-fsync that failed, no later one saves the data that it was to save: Linux forgets that they are not on the disk.
+fsync of a file makes its data, size and attributes durable; fdatasync, its data and size; syncfs, everything. fsync of
+a directory makes its entries and attributes durable, but of the objects in it only what the second rule requires. After
+a failed fsync, no later fsync persists the data that it covered, because Linux marks those pages clean.
 """
 
 from __future__ import annotations
@@ -29,16 +29,19 @@ from typing import Any, TypeAlias
 import attrs
 
 ROOT = 0
-"""The object that is the brick's directory."""
+"""The object number of the brick's root directory."""
 
 Key: TypeAlias = tuple[Any, ...]
-"""The place of a change: ("name", directory, name), ("attribute", object, which), ("size", object), ("data", object,
-offset) or ("database",)."""
+"""Identifies what a change modifies.
+
+One of ("name", directory, name), ("attribute", object, which), ("size", object), ("data", object, offset) or
+("database",).
+"""
 
 
 @attrs.frozen
 class Born:
-    """An object right after the call that made it. `mode` has the type bits."""
+    """An object's initial state, right after the call that created it. `mode` includes the file type bits."""
 
     mode: int
     owner: tuple[int, int] = (0, 0)
@@ -52,8 +55,10 @@ class Born:
 
 @attrs.frozen
 class Snapshot:
-    """A copy of the sidecar's database. It names objects by their inodes at that time; `inodes` tells which object each
-    was."""
+    """A copy of the sidecar database.
+
+    Its rows refer to objects by the inode numbers they had at the time. `inodes` maps those to object numbers.
+    """
 
     data: bytes
     inodes: dict[int, int] = attrs.field(eq=False)
@@ -102,18 +107,18 @@ class Image:
         }
 
     def tree(self) -> list[tuple[int, bytes, int]]:
-        """Every entry below the root as (directory, name, object). A directory comes before its own entries."""
+        """Return every entry below the root as (directory, name, object). A directory precedes its own entries."""
         inside = defaultdict(list)
         for (directory, name), thing in self.entries.items():
             inside[directory].append((directory, name, thing))
         found = list(inside[ROOT])
-        for _, _, thing in found:  # the loop appends to it
+        for _, _, thing in found:  # the list grows during the loop
             if self.objects[thing].is_dir:
                 found += inside.pop(thing, ())
         return found
 
     def key(self) -> Key:
-        """Equal for two states if a brick that starts on them cannot tell them apart."""
+        """Return a key that is equal for two states if a brick started on them could not distinguish them."""
         tree = self.tree()
         alive = {ROOT, *(thing for _, _, thing in tree)}
         return (
@@ -126,7 +131,7 @@ class Image:
 
 @attrs.define(eq=False)
 class Effect:
-    """Changes that are kept all or not at all, and only together with the effects that they need, by number."""
+    """A set of changes that persists atomically, and only together with the effects whose numbers are in `needs`."""
 
     call: int
     changes: dict[Key, Any]
@@ -135,24 +140,24 @@ class Effect:
 
 @attrs.define(eq=False)
 class Log:
-    """The effects of calls on an image that was wholly durable. Calls are numbered from 1."""
+    """The effects of a sequence of calls on an initially durable image. Calls are numbered from 1."""
 
     base: Image
     effects: list[Effect] = attrs.field(factory=list)
     calls: int = 0
     syncs: list[tuple[int, set[int]]] = attrs.field(factory=list)
-    """Each sync as (its call, the effects that it made durable)."""
+    """For each sync, its call number and the effects that it made durable."""
     _last: dict[Key, int] = attrs.field(factory=dict)
     _about: dict[int, list[int]] = attrs.field(factory=lambda: defaultdict(list))
-    """By object, the effects that an fsync of it makes durable."""
+    """For each object, the effects that an fsync of it makes durable."""
     _attributes: dict[int, set[int]] = attrs.field(factory=lambda: defaultdict(set))
     forgotten: set[int] = attrs.field(factory=set)
-    """The data that a failed fsync was to save."""
+    """The data effects that were covered by a failed fsync. No later fsync makes them durable."""
 
     # --- recording ----------------------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Begin another call: the following effects belong to it."""
+        """Start a new call. The effects added from now on belong to it."""
         self.calls += 1
 
     def born(self, born: Born) -> int:
@@ -179,7 +184,7 @@ class Log:
         self.effects.append(Effect(self.calls, changes, needs))
 
     def until(self, calls: int) -> Log:
-        """This log as it was after so many calls."""
+        """Return this log as it was after the first `calls` calls."""
         log = Log(attrs.evolve(self.base, objects=dict(self.base.objects)))
         for effect in self.effects[: self.made(calls)]:
             log.calls = effect.call
@@ -189,14 +194,14 @@ class Log:
         return log
 
     def _emptied(self, key: Key) -> set[int]:
-        """If the entry was a directory: the changes of its own entries, which come before its removal."""
+        """If the entry refers to a directory, return the changes to its entries, which must precede its removal."""
         old = self.named(key)
         if old is None or not self.base.objects[old].is_dir:
             return set()
         return {number for number in self._about[old] if any(k[0] == "name" for k in self.effects[number].changes)}
 
     def named(self, key: Key) -> int | None:
-        """The object that has this name now."""
+        """Return the object that this entry currently refers to, or None."""
         last = self._last.get(key)
         return self.base.entries.get(key[1:]) if last is None else self.effects[last].changes[key]
 
@@ -207,7 +212,10 @@ class Log:
         self.syncs.append((self.calls, kept))
 
     def sync_write(self, thing: int) -> None:
-        """This call is a write with O_DSYNC or its like, which saves its own data and not those of earlier writes."""
+        """Record that the current call is a synchronous write, as with O_DSYNC.
+
+        It makes its own data durable, but not the data of earlier writes.
+        """
         self.sync(thing)
         self.syncs[-1][1].difference_update(n for n in self._data(thing) if self.effects[n].call < self.calls)
 
@@ -228,7 +236,7 @@ class Log:
     # --- states after a crash -----------------------------------------------------------------------------------------
 
     def closed(self, wanted: Iterable[int]) -> set[int]:
-        """These effects, with all that they need."""
+        """Return the given effects and their transitive dependencies."""
         found: set[int] = set()
         todo = list(wanted)
         while todo:
@@ -239,7 +247,7 @@ class Log:
         return found
 
     def pinned(self, calls: int) -> set[int]:
-        """The effects that are durable after so many calls."""
+        """Return the effects that are durable after the first `calls` calls."""
         return self.closed(itertools.chain.from_iterable(kept for call, kept in self.syncs if call <= calls))
 
     def image(self, kept: Iterable[int], torn: int | None = None) -> Image:
@@ -249,16 +257,17 @@ class Log:
         return image
 
     def made(self, calls: int) -> int:
-        """The number of effects of the first `calls` calls."""
+        """Return the number of effects of the first `calls` calls."""
         return sum(effect.call <= calls for effect in self.effects)
 
     def states(
         self, calls: int, rng: random.Random, drawn: int, every_max: int
     ) -> Iterator[tuple[set[int], int | None]]:
-        """Possible states after a crash: the effects that are kept, and the one of them that is torn, if any.
+        """Yield possible states after a crash, each as the effects that persist and the one that is torn, if any.
 
-        First of the effects that were not synced: all, none, each prefix, each one alone, and all but each one. Then
-        every subset if there are at most `every_max`, else `drawn` subsets at random. Some states come twice.
+        The first states keep these of the unsynced effects: all, none, each prefix, each one alone, and all but each
+        one. Then the last write is torn. Finally come all subsets if there are at most `every_max`, or else `drawn`
+        random ones. Some states are yielded more than once.
         """
         pinned = self.pinned(calls)
         loose = [number for number in range(self.made(calls)) if number not in pinned]

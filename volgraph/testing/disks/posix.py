@@ -1,4 +1,4 @@
-"""What POSIX promises to keep after a loss of power."""
+"""What POSIX guarantees to preserve after a power loss."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .model import Log
 
 @attrs.define(eq=False)
 class PosixLog(Log):
-    """A rename to another folder is kept by an fsync of that one. An fsync of the old folder does not save it."""
+    """A log in which a cross-directory rename is made durable by an fsync of the target directory, not the source."""
 
     def sync(self, thing: int, data_only: bool = False) -> None:
         super().sync(thing, data_only)

@@ -1,4 +1,4 @@
-"""Keeps a promise as it was when the program made it."""
+"""Snapshot a promise at the time the program makes it."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from typing import Any
 
 
 class Promise:
-    """The check gets a copy, as the program may go on to change a list or a dict that it has yielded.
+    """A deep copy of a yielded value, since the program may later mutate a list or dict that it has yielded.
 
-    An object without `__eq__` equals none of its copies, so a check that asks `if SAVED in promised` would never test
-    anything. The check gets such an object itself, unless the program has changed it since.
+    An object without `__eq__` is unequal to all its copies, so a check guarded by `if SAVED in promised` would never
+    test anything. The check therefore gets the original of such an object, unless the program has since mutated it.
     """
 
     def __init__(self, value: Any) -> None:
@@ -27,7 +27,7 @@ class Promise:
                 f"survives() copies each promise, as work() may change it later, and cannot copy this"
                 f" {type(value).__name__} ({error}): promise plain data, such as a key and its bytes"
             ) from error
-        originals = copies.get(id(copies), [])  # there deepcopy lists all that it has copied
+        originals = copies.get(id(copies), [])  # deepcopy keeps a list of all the originals under this key
         self._unique = [
             (original, copies[id(original)], _state(original))
             for original in originals
@@ -35,7 +35,7 @@ class Promise:
         ]
 
     def value(self) -> Any:
-        """What the check gets. Ask when the program has ended."""
+        """Return the value to pass to the check. Call this after the program has finished."""
         unchanged = {}
         for original, copy, state in self._unique:
             if _state(original) == state:
@@ -50,14 +50,14 @@ class Promise:
 
 
 class _Pickler(pickle.Pickler):
-    """Takes classes and functions that a test has defined locally, too."""
+    """A pickler that also accepts classes and functions defined locally in a test."""
 
     def persistent_id(self, obj: Any) -> int | None:
         return id(obj) if isinstance(obj, type | FunctionType) else None
 
 
 def _state(thing: Any) -> bytes | None:
-    """Differs once the object has changed. None if pickle cannot read it."""
+    """Return a fingerprint that changes when the object is mutated, or None if the object cannot be pickled."""
     state = io.BytesIO()
     try:
         _Pickler(state).dump(thing)

@@ -1,4 +1,4 @@
-"""Writes the state of a disk into an empty directory, with the sidecar's database of that state."""
+"""Materialize a disk image, including its sidecar database, in an empty directory."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ DATABASE = b".glusterfs/volgraph.sidecar"
 
 
 def rebuild(image: Image, directory: str) -> dict[int, int]:
-    """Fill an empty directory, and return the object of each inode. The image gets the new database, whose rows name
-    the new inodes."""
+    """Write `image` into the empty `directory`, and return a map from inode number to object.
+
+    `image.database` is replaced by a database whose rows refer to the new inodes.
+    """
     paths = {ROOT: os.fsencode(directory)}
     for above, name, thing in image.tree():
         path = paths[above] + b"/" + name
@@ -60,11 +62,13 @@ def _dress(image: Image, thing: int, path: bytes) -> None:
 
 
 def _moved(snapshot: Snapshot, now: dict[int, int]) -> Snapshot:
-    """The database with the new inodes in its rows. A row of an object that is gone gets an inode that no object
-    has."""
+    """Return the database with its rows updated to the new inode numbers.
+
+    The row of an object that no longer exists gets an unused inode number.
+    """
     inode_of = {thing: inode for inode, thing in now.items()}
     plain = bytearray(snapshot.data)
-    plain[18] = plain[19] = 1  # switch WAL mode off, which a database in memory does not have
+    plain[18] = plain[19] = 1  # turn off WAL mode, which an in-memory database does not support
     database = sqlite3.connect(":memory:", isolation_level=None)
     try:
         database.deserialize(bytes(plain))

@@ -1,4 +1,4 @@
-"""A `Disk` that records the changes of each system call of a brick in a `Log`."""
+"""A `Disk` that records the changes made by each of a brick's system calls in a `Log`."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ to run and mean nothing on a rebuilt disk."""
 
 
 class RecordingDisk(Disk):
-    """Every change below the directory goes into `log`. `objects` has the log's object for each inode.
+    """Records every change below the brick directory in `log`. `objects` maps inode numbers to the log's objects.
 
-    `refused` names calls that fail once, each with its error: so a disk can fail in the middle of a fop.
+    `refused` maps call names to an error that each raises once, so that a disk can fail in the middle of a fop.
     """
 
     def __init__(self, log: Log, objects: dict[int, int], boot: str) -> None:
@@ -37,7 +37,7 @@ class RecordingDisk(Disk):
     def boot_id(self) -> str:
         return self._boot
 
-    # --- names -------------------------------------------------------------------------------------------------------
+    # --- directory entries -------------------------------------------------------------------------------------------
 
     def open(self, path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
         if os.fsencode(path).startswith(STAMPS):
@@ -103,7 +103,7 @@ class RecordingDisk(Disk):
             moved = self._at(src, src_dir_fd)
             same = _there(dst, dst_dir_fd) and self._at(dst, dst_dir_fd) == moved
             os.rename(src, dst, src_dir_fd=src_dir_fd, dst_dir_fd=dst_dir_fd)
-            if not same:  # two names of one file: rename(2) does nothing
+            if not same:  # rename(2) does nothing if both names are links to the same file
                 self.log.add({self._name(src, src_dir_fd): None, self._name(dst, dst_dir_fd): moved})
 
     # --- contents ----------------------------------------------------------------------------------------------------
@@ -186,7 +186,7 @@ class RecordingDisk(Disk):
         st = os.fstat(at) if isinstance(at, int) else os.stat(at, follow_symlinks=follow)
         self.log.add({("attribute", self.objects[st.st_ino], os.fsdecode(key)): value})
 
-    # --- to the disk -------------------------------------------------------------------------------------------------
+    # --- syncing -----------------------------------------------------------------------------------------------------
 
     def fsync(self, fd: Any) -> None:
         self._sync(fd, "fsync")
@@ -206,7 +206,10 @@ class RecordingDisk(Disk):
             self.log.sync_all()
 
     def database(self, path: str) -> sqlite3.Connection:
-        """Records the commits of the sidecar. Any other database is lost with the power, as a brick needs no other."""
+        """Open a database, and record its commits if it is the sidecar.
+
+        Any other database is lost in a power loss, since a brick does not depend on one.
+        """
         if not path.endswith(SIDECAR):
             return sqlite3.connect(path, isolation_level=None)
 
@@ -218,7 +221,7 @@ class RecordingDisk(Disk):
         connection.committed = committed
         return connection
 
-    # --- which object ------------------------------------------------------------------------------------------------
+    # --- identifying objects -----------------------------------------------------------------------------------------
 
     @contextmanager
     def _change(self, call: str) -> Iterator[None]:
@@ -247,7 +250,7 @@ class RecordingDisk(Disk):
 
 
 class _Watched(sqlite3.Connection):
-    """Calls `committed` after each commit, with the whole database."""
+    """A connection that calls `committed` with the serialized database after each commit."""
 
     committed: Callable[[bytes], None]
     _seen = 0
@@ -277,7 +280,7 @@ def _there(path: Any, dir_fd: int | None) -> bool:
 
 
 def recording(directory: str, boot: str) -> RecordingDisk:
-    """A recording disk for an empty directory."""
+    """Return a `RecordingDisk` for an empty directory."""
     st = os.stat(directory)
     base = Image({ROOT: Born(st.st_mode, (st.st_uid, st.st_gid))})
     return RecordingDisk(Log(base), {st.st_ino: ROOT}, boot)

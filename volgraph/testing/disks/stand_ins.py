@@ -1,4 +1,4 @@
-"""Functions of Python that others stand in for, for a while."""
+"""Temporarily monkeypatch functions throughout the process."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ Function: TypeAlias = Callable[..., Any]
 
 @contextmanager
 def standing_in(others: Mapping[Function, Function]) -> Iterator[None]:
-    """Each function is replaced by the other one wherever a module has it: `from os import fsync` is a name of its own.
+    """Replace each key of `others` by its value in every loaded module, for the duration of the block.
 
-    At the end, all are put back, also in modules that were imported meanwhile. This is tried twice, as Ctrl-C may break
-    off the first time.
+    All modules are patched because `from os import fsync` creates a separate binding. On exit the originals are
+    restored, including in modules that were imported in the meantime. The restore runs twice, in case Ctrl-C interrupts
+    the first attempt.
     """
     back = {other: function for function, other in others.items()}
     try:
@@ -45,13 +46,13 @@ def _exchange(others: Mapping[Function, Function]) -> None:
             method.__defaults__ = tuple(by_id.get(id(value), value) for value in defaults)
     for supporting in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
         for function, other in others.items():
-            if function in supporting:  # shutil asks whether it may give them a dir_fd
+            if function in supporting:  # shutil checks these sets before it passes a dir_fd
                 supporting.remove(function)
                 supporting.add(other)
 
 
 def _methods_of_tempfile() -> Iterator[FunctionType]:
-    """One has `os.unlink` as a default, and removes its file by that."""
+    """Yield the methods of tempfile's classes. One of them deletes its file through a default argument, `os.unlink`."""
     for value in list(vars(tempfile).values()):
         if isinstance(value, type):
             yield from (function for function in list(vars(value).values()) if isinstance(function, FunctionType))

@@ -1,4 +1,4 @@
-"""Tells what happened to a program that broke a promise."""
+"""Format the failure report for a program that broke a promise."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ from .losses import PAGE, Loss
 from .model import Log
 
 MOST = 24
-"""Of more calls only some are shown."""
+"""If there are more calls than this, the table shows only some of them."""
 IN_PLACE = ("create ", "empty ", "write ", "truncate ")
-"""So begin the calls after which a file may be there in part."""
+"""Prefixes of the calls that can leave a file partially written."""
 FSYNC_OF_A_FOLDER = "to fsync a folder: fd = os.open(folder, os.O_RDONLY); os.fsync(fd); os.close(fd)"
 MORE_TIME = "if it only pauses: shorten its pauses for the test, or give it more seconds by survives(..., timeout=60)"
 
 
 @attrs.define(eq=False)
 class Run:
-    """A program that ran under watch."""
+    """The record of one observed run of the program."""
 
     log: Log
     refusal: tuple[str, int] | tuple[()]
-    """("fail", the call that failed) or ("full", the call from which on the disk was full)."""
+    """("fail", the call that failed) or ("full", the first call at which the disk was full)."""
     calls: list[Call] = attrs.field(factory=list)
     promises: list[tuple[int, Any]] = attrs.field(factory=list)
-    """Each with the number of calls before it."""
+    """Each promise, with the number of calls that preceded it."""
     end: str = ""
-    """How the program ended, if not by itself."""
+    """How the program terminated, if not normally."""
     unseen_syncs: set[str] = attrs.field(factory=set)
-    """The means that it has used by which it may have synced, such as "a child process"."""
+    """The mechanisms used by the program that could have synced unobserved, such as "a child process"."""
 
     def promised(self, calls: int) -> list[Any]:
         return [promise for before, promise in self.promises if before <= calls]
@@ -66,7 +66,7 @@ def told(run: Run, loss: Loss, error: BaseException, ext4_keeps_it: bool) -> str
 
 
 def told_overdue(run: Run, end: Loss, error: Overdue) -> str:
-    """Of a program that a refused call has blocked."""
+    """Return the report for a program that hung after a failed call."""
     lines = [
         f"work() {error}",
         f"when {_when(run, end)}:",
@@ -116,7 +116,7 @@ def _promise(promise: Any) -> str:
 
 
 def _fate(run: Run, loss: Loss, number: int, durable: set[int]) -> str:
-    """In capitals if it is bad."""
+    """Describe what happened to a call. Failures and losses are in upper case, which `_table` relies on."""
     effects = _effects(run, number)
     if error := run.calls[number - 1].refused:
         return f"FAILS: {os.strerror(error)}".upper()
@@ -132,7 +132,7 @@ def _fate(run: Run, loss: Loss, number: int, durable: set[int]) -> str:
 
 
 def _advice(run: Run, loss: Loss) -> list[str]:
-    """What would have kept the lost calls, or the file whole."""
+    """Return hints on what would have made the lost calls durable, or the file update atomic."""
     if not (loss.loses or run.refusal) and _writes_in_place(run, loss.calls):
         return ["to keep the file whole: write a new file, then rename it over the old one"]
     lines: dict[str, list[str]] = {}
@@ -157,7 +157,7 @@ def _advice(run: Run, loss: Loss) -> list[str]:
 
 
 def _writes_in_place(run: Run, number: int) -> bool:
-    """The call changes a file that gets no other name later."""
+    """Return whether the call modifies a file in place, meaning one that is not renamed or linked later."""
     if not run.calls[number - 1].text.startswith(IN_PLACE):
         return False
     effects = run.log.effects
@@ -168,7 +168,10 @@ def _writes_in_place(run: Run, number: int) -> bool:
 
 
 def _fsync_in_vain(run: Run, number: int) -> int:
-    """The last fsync of the file that this call writes to, if it had nothing to save. Else 0."""
+    """Return the number of a premature fsync before this write, or 0 if there is none.
+
+    That is the latest fsync of the same file, if it had no new data to persist.
+    """
     changes = [(effect.call, change) for effect in run.log.effects for change in effect.changes.items()]
     file = next((key[1] for call, (key, _) in changes if call == number and key[0] == "data"), None)
     if file is None:

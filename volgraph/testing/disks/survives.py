@@ -1,4 +1,4 @@
-"""Does a program that writes files keep its promises, whatever happens to the disk?"""
+"""`survives`, which tests a program that writes files against power loss, I/O errors and a full disk."""
 
 from __future__ import annotations
 
@@ -52,16 +52,16 @@ _only_one = threading.Lock()
 
 @attrs.frozen
 class Survived:
-    """What was tried."""
+    """Statistics of a `survives` run that found no violation."""
 
     calls: int
     promises: int
     losses: int
-    """Different states after a loss of power."""
+    """The number of distinct states after a power loss that were checked."""
     failures: int
-    """Runs in which a call failed, or the disk was full."""
+    """The number of runs in which a call failed or the disk was full."""
     cut_short: bool = False
-    """There was more to try than `most` allows."""
+    """Whether there were more cases than `most` allows."""
 
     def __str__(self) -> str:
         return (
@@ -82,18 +82,20 @@ def survives(
     most: int = 2000,
     timeout: float = 10.0,
 ) -> Survived:
-    """Run `work(folder)`, and `check(folder, promised)` on all that may be left of its files.
+    """Run `work(folder)`, then call `check(folder, promised)` on each state in which a fault may leave its files.
 
-    `work` is the program as it is: it writes files below an empty folder. What it yields is promised from then on;
-    without a `yield`, what it returns is. `check` starts the program anew, and raises if a promise is broken.
+    `work` is the unmodified program, which writes files below an empty directory. Each value that it yields is promised
+    from that point on; if it does not yield, its return value is promised. `check` restarts the program and raises an
+    exception if a promise is broken.
 
-    Tried are the states of the folder after a loss of power at any moment, the same after each call that fails, and
-    after the disk is full. `disk="ext4"` keeps what ext4 keeps, which is more than POSIX promises.
+    The states tried are those after a power loss at any point, after a failure of each call, and after the disk fills
+    up; the latter two are combined with a power loss. `disk="ext4"` assumes the guarantees of ext4, which are stronger
+    than those of POSIX.
 
-    `replay` tries one case again, as a failure prints it. `check` is called at most `most` times; if there is more to
-    try, `seed` decides what.
+    `replay` reruns the one case that a failure printed. `most` limits the number of cases; if there are more, `seed`
+    selects among them.
 
-    A fault must not block the program: `work` and `check` fail if they take `timeout` seconds more than usual.
+    A fault must not make the program hang: `work` and `check` fail if they take `timeout` seconds longer than usual.
     """
     __tracebackhide__ = True
     if disk not in LOGS:
@@ -129,7 +131,10 @@ def survives(
 
 
 def _quick() -> str | None:
-    """Where thousands of small folders are made and removed fastest: in memory, unless TMPDIR names another place."""
+    """Return the fastest place for thousands of small temporary directories, or None for the default.
+
+    This is /dev/shm, unless TMPDIR is set or /dev/shm is unwritable or short of space.
+    """
     memory = "/dev/shm"
     if "TMPDIR" in os.environ or not os.access(memory, os.W_OK) or shutil.disk_usage(memory).free < 1 << 30:
         return None
@@ -146,10 +151,10 @@ class _Trial:
     kind: type[Log]
     most: int
     seconds: float
-    """So long `work` or `check` may take after a fault."""
+    """The time limit for `work` or `check` after a fault."""
     _met: set[Any] = attrs.field(factory=set)
     _threads: list[threading.Thread] = attrs.field(factory=threading.enumerate)
-    """Those that ran before the program."""
+    """The threads that existed before the program started."""
 
     def all(self, rng: random.Random) -> Survived:
         __tracebackhide__ = True
@@ -165,7 +170,7 @@ class _Trial:
         if error := self._fault(whole, end, is_first=True):
             error.add_note("survives: nothing was lost yet, and no call failed: `work` and `check` do not agree")
             raise error
-        self.seconds += 4 * (time.monotonic() - began)  # a slow program is no blocked one
+        self.seconds += 4 * (time.monotonic() - began)  # do not mistake a slow program for a hung one
         self._met.add(self._key(whole, end))
         power = self._try(whole, losses(whole.log, every, rng), self.most // 2)
         refusals = [(kind, number) for number in every for kind in REFUSALS]
@@ -190,7 +195,7 @@ class _Trial:
     # --- running ------------------------------------------------------------------------------------------------------
 
     def run(self, refused: str = "", number: int = 0) -> Run:
-        """Run the program in an empty folder, and let a call fail."""
+        """Run the program in an empty directory. If `refused` is given, inject that fault at call `number`."""
         __tracebackhide__ = True
         self._empty()
         st = os.stat(self.folder)
@@ -202,7 +207,7 @@ class _Trial:
             self.watch.following(self.folder, log, {st.st_ino: ROOT}, refusal, most),
             self.syncs.noted_in(run.unseen_syncs),
             _errors_expected() if refused else nullcontext(),
-            chdir(os.getcwd()),  # back to it at the end
+            chdir(os.getcwd()),  # restores the working directory on exit
         ):
             run.calls = self.watch.calls
             promises = self._work(run)
@@ -211,7 +216,7 @@ class _Trial:
         return run
 
     def _work(self, run: Run) -> list[tuple[int, Promise]]:
-        """Each promise, with the number of calls before it."""
+        """Run `work` and return its promises, each with the number of calls that preceded it."""
         __tracebackhide__ = True
         promises = []
         try:
@@ -230,7 +235,7 @@ class _Trial:
         return promises
 
     def _compare(self, run: Run) -> None:
-        """ValueError if the folder is not as the log says."""
+        """Raise `ValueError` if the directory does not match the log."""
         __tracebackhide__ = True
         with self._undisturbed():
             there = contents_of_folder(self.folder)
@@ -267,13 +272,13 @@ class _Trial:
             raise
 
     def _goes_on(self) -> bool:
-        """The program has left a thread behind."""
+        """Return whether the program has left a thread running."""
         return any(thread not in self._threads for thread in threading.enumerate())
 
-    # --- judging ------------------------------------------------------------------------------------------------------
+    # --- checking -----------------------------------------------------------------------------------------------------
 
     def _try(self, run: Run, every: Iterator[Loss], most: int) -> int:
-        """The number of cases that were new."""
+        """Check up to `most` cases that have not been seen before, and return how many were checked."""
         __tracebackhide__ = True
         tried = 0
         for loss in islice(every, 20 * most):
@@ -287,7 +292,7 @@ class _Trial:
         return tried
 
     def _key(self, run: Run, loss: Loss) -> Any:
-        """Equal for two cases if a check cannot tell them apart."""
+        """Return a key that is equal for two cases if `check` cannot distinguish them."""
         return frozenset(contents_of_image(loss.image(run.log)).items()), repr(run.promised(loss.calls))
 
     def _judge(self, run: Run, loss: Loss) -> None:
@@ -303,7 +308,7 @@ class _Trial:
         return Broken(story.replace(f"{self.folder}/", ""), replay, f"survives(..., replay={replay!r})")
 
     def _does_ext4_keep_it(self, run: Run, loss: Loss) -> bool:
-        """Run the program again to see whether the loss is legal on ext4, too."""
+        """Return whether ext4 rules out this loss. Finding out requires running the program again."""
         if self.kind is Ext4Log or not loss.harmed:
             return False
         self.kind = Ext4Log
@@ -311,7 +316,10 @@ class _Trial:
         return not is_legal(log, loss)
 
     def _fault(self, run: Run, loss: Loss, is_first: bool = False) -> BaseException | None:
-        """What the check says of the folder. The first one has no deadline: it shows how long a check takes."""
+        """Run `check` on the state after `loss`, and return the exception that it raised, or None.
+
+        The first check has no deadline, because it measures how long a check normally takes.
+        """
         __tracebackhide__ = True
         image = loss.image(run.log)
         self._empty()
@@ -323,7 +331,7 @@ class _Trial:
                 with deadline(math.inf if is_first else self.seconds):
                     answer = self.check(Path(self.folder), run.promised(loss.calls))
             except BaseException as error:
-                # Failed: by pytest.fail and pytest.raises
+                # `Failed` is raised by pytest.fail and pytest.raises.
                 if isinstance(error, (Exception, SystemExit)) or type(error).__name__ == "Failed":
                     return error
                 raise
@@ -336,8 +344,8 @@ class _Trial:
         return None
 
     def _smaller(self, run: Run, loss: Loss, error: BaseException) -> tuple[Loss, BaseException]:
-        """Leave out what need not be lost for the check to fail."""
-        for number in sorted(loss.lost):  # what it needs comes before
+        """Shrink the loss to the effects that must be lost for the check to fail."""
+        for number in sorted(loss.lost):  # in ascending order, so that dependencies are restored first
             less = attrs.evolve(loss, lost=loss.lost - {number})
             if is_legal(run.log, less) and (fault := self._fault(run, less)):
                 loss, error = less, fault
@@ -346,8 +354,10 @@ class _Trial:
 
 @contextmanager
 def _errors_expected() -> Iterator[None]:
-    """Say nothing of errors that end a thread, a line of a log or the closing of a file, nor of files that they leave
-    open."""
+    """Silence the side effects of injected errors.
+
+    These are exceptions in threads, log handlers and finalizers that close files, and warnings about unclosed files.
+    """
 
     def nothing(_: Any) -> None: ...
 

@@ -1,4 +1,4 @@
-"""Notes that a program has used a means by which it may have synced a file unseen."""
+"""Detect when a program uses a mechanism that could sync a file without being observed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from .stand_ins import Function
 
 
 class UnseenSyncs:
-    """Without a word about them, the author of a program that is right would look for a missing fsync."""
+    """Records the use of `mmap.flush()` and of child processes.
+
+    The failure report mentions them, so that the author of a correct program does not search for a missing fsync.
+    """
 
     def __init__(self) -> None:
         self._means: set[str] = set()
@@ -30,7 +33,7 @@ class UnseenSyncs:
     @contextmanager
     def noted_in(self, means: set[str]) -> Iterator[None]:
         self._means = means
-        before = resource.getrusage(resource.RUSAGE_CHILDREN)  # it grows with each child that has ended
+        before = resource.getrusage(resource.RUSAGE_CHILDREN)  # grows whenever a child process has exited
         try:
             yield
         finally:

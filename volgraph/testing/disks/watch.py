@@ -1,4 +1,4 @@
-"""Stands in for the functions of Python that change files, and follows what they do below a folder."""
+"""Replacements for Python's file-modifying functions that record what they do below one directory."""
 
 from __future__ import annotations
 
@@ -21,16 +21,17 @@ RWF_APPEND = getattr(os, "RWF_APPEND", 0)
 
 
 class Watch(WatchedFolder):
-    """Has functions of `os` under their names, and `open`. What they do below the folder is a numbered call in `log`.
-    All else goes to the real functions.
+    """Provides replacements for the built-in `open` and for functions of `os`, the latter under the same names.
 
-    A fsync only goes into the log, as no power is lost: that saves most of the time.
+    Each change below the watched directory becomes a numbered call in `log`. Everything else is passed through to the
+    real functions. An fsync is only logged, not executed: power is never really lost, and this saves most of the run
+    time.
     """
 
     def stand_ins(self) -> dict[Function, Function]:
         return {self._open_file: self.open_file, **{real: getattr(self, name) for name, real in self._real.items()}}
 
-    # --- names --------------------------------------------------------------------------------------------------------
+    # --- directory entries --------------------------------------------------------------------------------------------
 
     def open(self, path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
         real: Callable[[], int] = partial(self._real["open"], path, flags, mode, dir_fd=dir_fd)
@@ -61,7 +62,7 @@ class Watch(WatchedFolder):
         return fd
 
     def _nameless(self, directory: int | None, fd: int) -> int:
-        """A file that `link` may give a name later."""
+        """Register an O_TMPFILE file, which `link` may give a name later."""
         if directory is not None:
             st = os.fstat(fd)
             thing = self._objects[st.st_ino] = self.log.born(Born(st.st_mode, (st.st_uid, st.st_gid)))
@@ -130,7 +131,7 @@ class Watch(WatchedFolder):
         at = self._place(dst, dst_dir_fd)
         thing = self._at(src, src_dir_fd, follow_symlinks=False)
         if thing is None:
-            thing = self._at(src, src_dir_fd)  # /proc/self/fd/3 stands for a file without a name
+            thing = self._at(src, src_dir_fd)  # follow a path like /proc/self/fd/3 to a file without a name
         if at is None or thing is None:
             self._stays_on_its_disk(src, src_dir_fd, dst, dst_dir_fd)
             real()
@@ -164,7 +165,7 @@ class Watch(WatchedFolder):
                 self._gone(new)
 
     def _stays_on_its_disk(self, src: Any, src_dir_fd: int | None, dst: Any, dst_dir_fd: int | None) -> None:
-        """The folder is like a disk of its own: no file gets a name on the other side."""
+        """Fail with EXDEV if a link or rename crosses the watched directory's boundary, as for a separate disk."""
         sides = {self._place(path, dir_fd) is None for path, dir_fd in ((src, src_dir_fd), (dst, dst_dir_fd))}
         if len(sides) == 2 and found(src, src_dir_fd):
             error = OSError(errno.EXDEV, os.strerror(errno.EXDEV), src, None, dst)
@@ -197,7 +198,7 @@ class Watch(WatchedFolder):
             self._gone(st)
 
     def _gone(self, st: os.stat_result | None) -> None:
-        """What has no name any more is nothing after a crash, and another file may get its inode."""
+        """Forget an object whose last link was removed: it does not survive a crash, and its inode may be reused."""
         if st and (st.st_nlink == 1 or stat.S_ISDIR(st.st_mode)):
             self._objects.pop(st.st_ino, None)
 
@@ -218,7 +219,7 @@ class Watch(WatchedFolder):
             return count
         data, syncs = b"".join(buffers), bool(flags & RWF_SYNCS)
         with self._lock:
-            if offset == -1:  # the position of the file, which moves on
+            if offset == -1:  # write at the file position, and advance it
                 if flags & RWF_APPEND:
                     os.lseek(fd, 0, os.SEEK_END)
                 return self._write("write", fd, data, syncs=syncs)
@@ -235,7 +236,7 @@ class Watch(WatchedFolder):
             at = size if flags & os.O_APPEND else offset[0] if offset else os.lseek(fd, 0, os.SEEK_CUR)
             fills_up = len(data) > 1 and self._fills_up()
             if fills_up:
-                data = data[: len(data) // 2]  # that much has room, and only the next call fails
+                data = data[: len(data) // 2]  # a short write; only the next call fails
             what = f"write {self._said(thing)}, {_bytes(len(data))} at {at}{', then the disk is full' * fills_up}"
             with self._change(what, thing, room=not fills_up), self._touching(fd):
                 count = self._real[call](fd, data, *offset)
@@ -254,7 +255,7 @@ class Watch(WatchedFolder):
         self._resize(fd, self._of(fd), length, partial(self._real["ftruncate"], fd, length))
 
     def posix_fallocate(self, fd: int, offset: int, length: int) -> None:
-        """Counted only if the file grows."""
+        """Preallocate space. This counts as a call only if the file grows."""
         thing = self._of(fd) if os.fstat(fd).st_size < offset + length else None
         self._resize(fd, thing, offset + length, partial(self._real["posix_fallocate"], fd, offset, length), room=True)
 
@@ -267,7 +268,7 @@ class Watch(WatchedFolder):
                 real()
                 self.log.add({("size", thing): length})
 
-    # A copy inside the kernel is a read and a write here: so the log learns the bytes.
+    # In-kernel copies are emulated by a read and a write, so that the log sees the bytes.
 
     def sendfile(self, out_fd: int, in_fd: int, offset: int | None, count: int, *more: Any) -> int:
         if self._of(out_fd) is None:
@@ -319,7 +320,7 @@ class Watch(WatchedFolder):
             self.log.add({("attribute", thing, "mode"): kind | mode & 0o7777})
 
     def utime(self, path: Any, *times: Any, dir_fd: int | None = None, **more: Any) -> None:
-        """No numbered call, as a loss of power gives every file a new time."""
+        """Set timestamps. This is not a numbered call, because every file gets new ones after a power loss."""
         with self._touching(path, dir_fd, as_it_is=True):
             self._real["utime"](path, *times, dir_fd=dir_fd, **more)
 
@@ -340,7 +341,7 @@ class Watch(WatchedFolder):
             real()
             self.log.add({("attribute", thing, name): value})
 
-    # --- to the disk --------------------------------------------------------------------------------------------------
+    # --- syncing ------------------------------------------------------------------------------------------------------
 
     def fsync(self, fd: Any) -> None:
         self._sync("fsync", fd)

@@ -1,4 +1,4 @@
-"""Python's `open` for a file that is watched: the usual buffers and text, above a raw file that tells its writes."""
+"""The built-in `open` for a watched file: the usual buffer and text layers over a raw file that reports its writes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 
 class Disk(Protocol):
-    """The functions of `os` that such a file uses."""
+    """The functions of `os` that a watched file uses."""
 
     def open(self, path: Any, flags: int, mode: int = 0o777) -> int: ...
     def write(self, fd: int, data: Any) -> int: ...
@@ -44,8 +44,8 @@ def watched_open(
     closefd: bool,
     opener: Callable[[str, int], int] | None,
 ) -> Any:
-    """`mode` is one that writes."""
-    # Python itself refuses what does not go together, in its own words.
+    """Open a file like the built-in `open`, with its changes going through `disk`. `mode` must be a writing mode."""
+    # Let the real `open` reject invalid argument combinations, with its own error messages.
     plain_open(os.devnull, mode, buffering, encoding, errors, newline, True, _devnull).close()
     raw = RawFile(disk, file, mode.replace("b", "").replace("t", ""), closefd, opener)
     if buffering == 0:

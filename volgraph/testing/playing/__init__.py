@@ -1,1 +1,1 @@
-"""A whole cluster under virtual time, and what was seen there, judged."""
+"""Simulate a whole cluster under virtual time, and check the recorded history."""

@@ -35,12 +35,12 @@ from .workload import Fault, Go
 PORT = 24007
 DISK_BYTES = 1 << 30
 SICK_CALLS = 1000
-"""At most so many calls of a sick disk fail."""
+"""The maximum number of calls that fail on a faulty disk."""
 
 
 @attrs.define(eq=False)
 class BrickHost:
-    """One process that serves one brick; its store outlives it."""
+    """A process that serves one brick. Its store outlives the process."""
 
     name: str
     network: SimNetwork
@@ -48,9 +48,9 @@ class BrickHost:
     rng: random.Random
     store: MemoryStore = attrs.field(factory=lambda: MemoryStore(journal=True, faults=Faults({})))
     full: bool = False
-    """Has the disk no room left?"""
+    """Whether the disk is full."""
     node: Memory | None = None
-    """The brick, while a process has it."""
+    """The brick translator, while the process is running."""
     _stop: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
     _stopped: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
 
@@ -59,7 +59,7 @@ class BrickHost:
         return self.node is not None
 
     def left(self) -> LeftBehind:
-        """The present state of the brick."""
+        """Return the current state of the brick."""
         store = self.store
         locks = 0 if self.node is None else self.node.locks.held + self.node.locks.waiting
         open_fds = sum(inode.open_fds for inode in (*store.inodes.values(), *store.unlinked.values()))
@@ -80,7 +80,7 @@ class BrickHost:
             self._stopped.resolve(None)
 
     async def kill(self, keep: Keep) -> None:
-        """End as by SIGKILL or, unless `keep` is "all", as by a loss of power."""
+        """Simulate SIGKILL if `keep` is "all", and a power loss otherwise."""
         if self.node is None:
             return
         note(f"kill {self.name} keeping {keep}")
@@ -89,13 +89,13 @@ class BrickHost:
         await self.stop()
 
     def fill(self, full: bool) -> None:
-        """Take all the room that the disk has left, or give it back."""
+        """Make the disk full, or restore its free space."""
         self.full = full
         if self.node is not None:
             self.node.size_limit = max(1, self.store.pages) * PAGE if full else DISK_BYTES
 
     def sicken(self, every: int, code: int) -> None:
-        """From now on let every `every`-th call of the disk fail, until `cure`."""
+        """Make every `every`-th call to the disk fail, until `cure`."""
         assert self.store.faults is not None
         first = self.store.faults.calls + every
         self.store.faults.plan = {first + number * every: Failing(code) for number in range(SICK_CALLS)}
@@ -158,12 +158,12 @@ def server_of(top: Translator) -> Server:
 
 
 def to_brick(name: str, **options: Any) -> Client:
-    """A connection to the brick or served node of this name."""
+    """Return a protocol/client for the brick or served node `name`."""
     return Client(name, remote_host=name, remote_port=PORT, remote_subvolume=name, **options)
 
 
 class Cluster:
-    """All servers of a tree, on one network. `hosts` has those of the bricks, `inner` those of the served nodes."""
+    """All servers of a tree, on one network. `hosts` holds the bricks' servers, and `inner` the served nodes'."""
 
     link_options: Mapping[str, Any] = MappingProxyType({})
     """The options of every protocol/client."""
@@ -185,14 +185,16 @@ class Cluster:
             if top.served
         }
         self.servers: dict[str, BrickHost | InnerHost] = {**self.hosts, **self.inner}
-        """All hosts but the clients. Each comes before the server above it."""
+        """All hosts except the clients. Each precedes the server above it."""
         self._latency: dict[tuple[str, str], float] = {}
         self._lives = count()
-        """Numbers the processes of clients. Each draws random numbers of its own: with equal ones two processes of a
-        client would give two objects one gfid."""
+        """Numbers the client processes, so that each gets its own random seed.
+
+        With the same seed, two processes of one client would assign the same gfid to different objects.
+        """
         self._processes: dict[str, anyio.CancelScope] = {}
         self._away: dict[str, float] = {}
-        """By client that was killed, how many seconds it stays away."""
+        """For each killed client, the number of seconds until it restarts."""
 
     async def start(self) -> None:
         for name in self.servers:
@@ -208,7 +210,7 @@ class Cluster:
             await self.servers[name].stop()
 
     def client(self, host: str, **options: Any) -> Graph:
-        """The graph of a new client on `host`, not started; its protocol/clients have these options."""
+        """Return the unstarted graph of a new client on `host`. `options` apply to its protocol/client nodes."""
         return self.graph(host, build(self.tree, partial(to_brick, **{**self.link_options, **options})))
 
     def graph(self, host: str, top: Translator) -> Graph:
@@ -221,7 +223,7 @@ class Cluster:
 
     @asynccontextmanager
     async def process(self, host: str) -> AsyncIterator[Graph]:
-        """A client's graph. If `kill_client` ends it, this returns after the time that the client stays away."""
+        """Run a client process and yield its graph. After `kill_client`, exit once the client's downtime is over."""
         self.network.revive(host)
         with anyio.CancelScope() as scope:
             self._processes[host] = scope
@@ -234,7 +236,7 @@ class Cluster:
             await anyio.sleep(self._away.pop(host))
 
     def kill_client(self, host: str, seconds: float) -> None:
-        """End a client's process as by SIGKILL: it sends nothing more."""
+        """Kill a client process as with SIGKILL, so that it sends nothing more. It stays down for `seconds`."""
         scope = self._processes.get(host)
         if scope is not None and not scope.cancel_called:
             note(f"kill {host}")
@@ -243,7 +245,7 @@ class Cluster:
             scope.cancel()
 
     async def suffer(self, faults: Iterable[Fault]) -> Counter[str]:
-        """Let each fault happen at its time. The answer counts, by kind, the faults that found a running process."""
+        """Inject each fault at its scheduled time. Return how many faults of each kind hit a running process."""
         happened: Counter[str] = Counter()
         for fault in sorted(faults, key=lambda each: each.when):
             await anyio.sleep(max(0.0, fault.when - anyio.current_time()))
@@ -255,7 +257,7 @@ class Cluster:
         return happened
 
     async def recover(self) -> None:
-        """End all faults: every brick runs, and every client reaches every brick."""
+        """Clear all faults, so that every server runs and every client can reach it."""
         self.network.mend()
         for name, host in self.hosts.items():
             host.fill(False)

@@ -1,6 +1,7 @@
-"""The record of a simulated cluster, and its judge.
+"""The record of a simulated cluster run, and the invariants that it must satisfy.
 
-A `History` has what the clients saw and what was left on the bricks. `violations` names every invariant that it breaks.
+A `History` holds what the clients observed and the final state of the bricks. `violations` lists every invariant that
+it violates.
 """
 
 from __future__ import annotations
@@ -25,17 +26,20 @@ from .tree import AFR, BRICK, UNIFY, Tree
 from .workload import Do, Fault, Go, Workload
 
 SECONDS_MAX = 300.0
-"""No operation may take longer under any faults: connect, ping and lock timeouts add up to less."""
+"""The time limit for an operation under any faults. The connect, ping and lock timeouts add up to less."""
 KILLED = "killed"
-"""The error of an operation whose client was killed before the answer came."""
+"""The error of an operation whose client was killed before the reply arrived."""
 HEALER = "healer"
-"""The client that heals at the end, and then reads everything."""
+"""The name of the client that heals at the end and then reads everything."""
 
 
 @attrs.define
 class Event:
-    """One operation of a client. `gfid` is its object, where known; `error` is the errno's name, or ""; `value` is the
-    text written or read. `returned` is infinite if the operation was still waiting at the end."""
+    """One client operation.
+
+    `gfid` identifies its object, if known. `error` is the name of the errno, or "". `value` is the data written or
+    read. `returned` is infinite if the operation never completed.
+    """
 
     client: str
     do: Do
@@ -48,7 +52,7 @@ class Event:
     value: bytes | None = None
     error: str = ""
     tried: bool = False
-    """Was the change itself sent? If not, it has certainly not happened."""
+    """Whether the modifying fop itself was sent. If not, the change certainly did not happen."""
 
     @property
     def acked(self) -> bool:
@@ -65,8 +69,10 @@ class Event:
 
 @attrs.frozen
 class LeftBehind:
-    """The state of one brick after all clients have gone and before the heal. `unlisted` are the objects with marks
-    that no heal index names."""
+    """The state of one brick after all clients have disconnected and before the heal.
+
+    `unlisted` holds the objects that have nonzero changelog counters but are in no heal index.
+    """
 
     locks: int = 0
     open_fds: int = 0
@@ -77,7 +83,7 @@ class LeftBehind:
 
 @attrs.define
 class History:
-    """The record of one run. `images` and `marks` of the bricks are those at the end, after faults and healing."""
+    """The record of one run. `images` and `marks` are the bricks' final state, after the faults and the heal."""
 
     seed: int
     backend: str
@@ -86,13 +92,13 @@ class History:
     faults: Sequence[Fault]
     events: list[Event] = attrs.field(factory=list)
     happened: Counter[str] = attrs.field(factory=Counter)
-    """How often each kind of fault found something to break."""
+    """For each kind of fault, how many times it hit a running process."""
     left: Mapping[str, LeftBehind] = attrs.field(factory=dict)
-    """By brick."""
+    """The state before the heal, by brick name."""
     heal_left: str = ""
-    """Why the heal at the end left something unhealed, except for split-brain; or ""."""
+    """Why the final heal left something unhealed, other than split-brain, or ""."""
     split: Mapping[str, frozenset[Gfid]] = attrs.field(factory=dict)
-    """By afr, the objects that it left in split-brain, and the objects whose heal waits for them."""
+    """For each afr, the objects that it left in split-brain, and those whose heal is blocked by them."""
     images: Mapping[str, Image] = attrs.field(factory=dict)
     marks: Mapping[str, Marks] = attrs.field(factory=dict)
     trace: str = ""
@@ -107,11 +113,14 @@ class History:
         return self._losses
 
     def undo_from(self, event: Event) -> float:
-        """From when on a loss of power may undo an acked change."""
+        """Return the time from which a power loss may have undone an acknowledged change, or infinity."""
         return self.losses.undo_from(event.called, event.returned, self._synced(event))
 
     def _synced(self, event: Event) -> float:
-        """When the first fsync was acked that began after the change. For a write only an fsync of its file counts."""
+        """Return when the first fsync that started after the change was acknowledged, or infinity.
+
+        For a write, only an fsync of the same file counts.
+        """
         return min(
             (
                 each.returned
@@ -125,7 +134,7 @@ class History:
         )
 
     def __str__(self) -> str:
-        """The plan, which is enough to run it again, and the operations in order."""
+        """Format the plan, which suffices to reproduce the run, followed by the operations in order."""
         lines = [f"seed {self.seed} on {self.backend}: {self.tree}", f"trace {self.trace}"]
         for number, steps in enumerate(self.workload):
             lines.append(f"client-{number}: " + "; ".join(map(str, steps)))
@@ -134,7 +143,7 @@ class History:
 
 
 def assert_invariants(history: History) -> None:
-    """AssertionError if an invariant is broken, with the seed, the plan and all operations."""
+    """Raise an `AssertionError` with the seed, the plan and all operations if an invariant is violated."""
     broken = violations(history)
     if broken:
         meanings = explained(wrong.partition(":")[0] for wrong in broken)
@@ -142,7 +151,7 @@ def assert_invariants(history: History) -> None:
 
 
 def violations(history: History) -> list[str]:
-    """Every broken invariant of a run, as "ID: what is wrong"."""
+    """Return every invariant violation of a run, each in the form "ID: message"."""
     checks = {
         "I02": (blocks_are_linearizable, names_are_current),
         "I05": (no_brick_blames_itself,),
@@ -158,12 +167,15 @@ def violations(history: History) -> list[str]:
     return [f"{name}: {wrong}" for name, each in checks.items() for check in each for wrong in check(history)]
 
 
-# --- what clients saw ------------------------------------------------------------------------------------------------
+# --- what clients observed -------------------------------------------------------------------------------------------
 
 
 def blocks_are_linearizable(history: History) -> Iterator[str]:
-    """I01, I02: each block of each file is a register: an acked value is read until it is overwritten. I03, where reads
-    are strict: a failed write may still take effect at any later time, but only once, and for all later readers."""
+    """I01, I02: each block of each file is a register, so an acknowledged value is read until it is overwritten.
+
+    I03, with strict reads: a failed write may still take effect at any later time, but only once, and then for all
+    later readers.
+    """
     for where, operations in registers(history):
         wrong = linearizable.zones(operations)
         if wrong:
@@ -171,11 +183,12 @@ def blocks_are_linearizable(history: History) -> Iterator[str]:
 
 
 def registers(history: History) -> Iterator[tuple[str, list[Operation]]]:
-    """The history of each block of each file, with the block's name.
+    """Yield the name and the operation history of each block of each file.
 
-    A loss of power may undo acked writes. It splits the history in parts, and in the later part the outcome of such
-    writes is unknown. Left out are reads during the loss, and (without strict reads) reads of a failed write before the
-    heal: another copy may not have it."""
+    A power loss may undo acknowledged writes. It splits the history into segments, and in the later segment the outcome
+    of those writes is unknown. Reads that overlap the power loss are omitted. Without strict reads, so are reads of a
+    failed write before the heal, because another replica may not have it.
+    """
     blocks: dict[tuple[Gfid, int], list[Event]] = {}
     for event in history.events:
         if event.gfid is not None and event.do in (Do.READ, Do.WRITE) and (event.acked or event.do is Do.WRITE):
@@ -184,7 +197,7 @@ def registers(history: History) -> Iterator[tuple[str, list[Operation]]]:
     for (gfid, block), events in blocks.items():
         writes = [event for event in events if event.do is Do.WRITE and event.tried]
         if all(event.do is Do.READ and event.value in written for event in events):
-            continue  # the file is a version that a heal has kept beside the other one
+            continue  # the file is a conflict copy saved by a heal
         failed = {event.value for event in writes if not event.acked and not history.tree.reads_strictly}
         reads = [event for event in events if event.do is Do.READ and _tells(event, failed)]
         ends = sorted({history.undo_from(event) for event in writes} - {math.inf})
@@ -208,12 +221,12 @@ def _tells(read: Event, failed: Collection[bytes | None]) -> bool:
 
 
 def _surely_by(history: History, write: Event, now: float) -> float:
-    """By when a write has surely happened, for a reader that comes after `now`."""
+    """Return the time by which a write has certainly taken effect, for a reader that starts after `now`."""
     return write.returned if write.acked and history.undo_from(write) > now else linearizable.NEVER
 
 
 def _cut_short(history: History, write: Event) -> bool:
-    """Did the write fail while a disk made short writes?"""
+    """Return whether the write failed while a disk was producing short writes."""
     sick = [fault for fault in history.faults if fault.what is Go.SICK and not fault.code]
     return not write.acked and any(
         fault.when <= write.returned and write.called <= undone_at(fault, history.faults) for fault in sick
@@ -221,7 +234,7 @@ def _cut_short(history: History, write: Event) -> bool:
 
 
 def _torn(read: Event, writes: Sequence[Event], undone: Sequence[Event]) -> bool:
-    """Did the read see the first part of a cut-short write, followed by the rest of an older value?"""
+    """Return whether the read saw a prefix of a torn write, followed by the rest of an older value."""
     seen = read.value or b""
     if read.value is None or any(write.value == seen for write in writes):
         return False
@@ -235,7 +248,7 @@ def _torn(read: Event, writes: Sequence[Event], undone: Sequence[Event]) -> bool
 
 
 def names_are_current(history: History) -> Iterator[str]:
-    """I02: a created name is found until a client tries to remove it."""
+    """I02: a created entry is found until a client tries to remove it."""
     removals = [event for event in history.events if event.do in (Do.UNLINK, Do.RENAME) and event.tried]
     for made in history.events:
         if made.do is not Do.CREATE or not made.acked:
@@ -252,7 +265,7 @@ def names_are_current(history: History) -> Iterator[str]:
 
 
 def nothing_reappears(history: History) -> Iterator[str]:
-    """I11: an object is not found again under a name that was removed from it, unless a rename brought it back."""
+    """I11: an object does not reappear under a name that was removed from it, unless a rename brought it back."""
     for removed in history.events:
         if removed.do not in (Do.UNLINK, Do.RENAME) or not removed.acked or removed.gfid is None:
             continue
@@ -272,7 +285,7 @@ def nothing_reappears(history: History) -> Iterator[str]:
 
 
 def no_lock_is_left(history: History) -> Iterator[str]:
-    """I21: no lock outlives the connection of its owner."""
+    """I21: no lock outlives its owner's connection."""
     for name, left in sorted(history.left.items()):
         if left.locks:
             yield f"{left.locks} locks are left on {name}, whose owners have gone"
@@ -286,7 +299,7 @@ def no_fd_is_left(history: History) -> Iterator[str]:
 
 
 def everything_ends(history: History) -> Iterator[str]:
-    """I22: every operation ends within a bound of virtual time."""
+    """I22: every operation completes within a bounded virtual time."""
     for event in history.events:
         if event.returned - event.called > SECONDS_MAX:
             yield f"took too long: {event}"
@@ -296,7 +309,7 @@ def everything_ends(history: History) -> Iterator[str]:
 
 
 def no_brick_blames_itself(history: History) -> Iterator[str]:
-    """I05: only other bricks record what a brick missed."""
+    """I05: what a brick missed is recorded only on other bricks."""
     for mirror in _mirrors(history.tree):
         for name in {child.name for child in mirror.children} & history.left.keys():
             for gfid, counters in history.left[name].marks.items():
@@ -305,8 +318,11 @@ def no_brick_blames_itself(history: History) -> Iterator[str]:
 
 
 def differences_are_marked(history: History) -> Iterator[str]:
-    """I06: where copies differ, a mark names the object, and the heal index lists it. Left out are afrs with a brick
-    that lost its power: what such a brick lacks is unknown, and it says so itself."""
+    """I06: wherever replicas differ, the object has a nonzero changelog counter and is listed in the heal index.
+
+    The comparison skips any afr with a brick that lost power. What such a brick is missing is unknown, and the brick
+    reports that itself.
+    """
     for name, left in sorted(history.left.items()):
         for gfid in sorted(left.unlisted):
             yield f"{name} bears marks of {gfid.text}, which its index does not list"
@@ -320,14 +336,14 @@ def differences_are_marked(history: History) -> Iterator[str]:
 
 
 def objects_are_in_one_place(history: History) -> Iterator[str]:
-    """I13: on each brick one gfid is one object, and a directory has one parent; before the heal and after it."""
+    """I13: on each brick, before and after the heal, a gfid identifies one object and a directory has one parent."""
     for images in ({name: left.image for name, left in history.left.items()}, history.images):
         trial = Trial([*images], Majority(len(images)), None, None, images=[*images.values()])
         yield from invariants.objects_are_in_one_place(trial)
 
 
 def _mirrors(tree: Tree) -> Iterator[Tree]:
-    """The afrs of bricks in a tree."""
+    """Yield the afr nodes whose children are all bricks."""
     if tree.type == AFR and all(child.type == BRICK for child in tree.children):
         yield tree
     for below in (*tree.children, *filter(None, (tree.namespace,))):
@@ -338,8 +354,10 @@ def _mirrors(tree: Tree) -> Iterator[Tree]:
 
 
 def copies_are_equal(history: History) -> Iterator[str]:
-    """I07: after a heal nothing is pending, no mark is left, and all copies are equal. Objects may be left in
-    split-brain only where a loss of power may have led to it."""
+    """I07: after a heal, nothing is pending, all changelogs are clear, and all replicas are equal.
+
+    Objects may remain in split-brain only where a power loss could have caused it.
+    """
     excused = _excused(history)
     if history.heal_left:
         yield f"not healed: {history.heal_left}"
@@ -359,7 +377,7 @@ def copies_are_equal(history: History) -> Iterator[str]:
 
 
 def _excused(history: History) -> dict[str, frozenset[Gfid]]:
-    """By afr of bricks, the objects that may be in split-brain."""
+    """Return the objects that are allowed to be in split-brain, for each afr over bricks."""
     return {
         mirror.name: history.split[mirror.name]
         for mirror in _mirrors(history.tree)
@@ -368,8 +386,10 @@ def _excused(history: History) -> dict[str, frozenset[Gfid]]:
 
 
 def files_are_in_one_place(history: History) -> Iterator[str]:
-    """I17: a file of a unify is on exactly one child and in the namespace, and a directory on all; kinds and gfids
-    agree. Left out are names that a loss of power may have brought back on one of them alone."""
+    """I17: a unify has each file on exactly one child and in the namespace, and each directory on all of them.
+
+    File types and gfids must agree. Names that a power loss may have restored on only one of them are skipped.
+    """
     undone = {
         f"/{name.decode()}"
         for event in history.events
@@ -379,13 +399,16 @@ def files_are_in_one_place(history: History) -> Iterator[str]:
     yield from one_place(history.tree, history.images, undone)
 
 
-# --- the image of a node, put together from those of its bricks -------------------------------------------------------
+# --- the image of a node, assembled from the images of its bricks -----------------------------------------------------
 
 
 def view(
     tree: Tree, images: Mapping[str, Image], excused: Mapping[str, frozenset[Gfid]] = MappingProxyType({})
 ) -> tuple[Image, list[str]]:
-    """The image of a node, and how copies below it differ. `excused`: by afr, the objects that may differ."""
+    """Return the image of a node, and the differences between the replicas below it.
+
+    `excused` maps each afr to the objects that are allowed to differ.
+    """
     if tree.type == BRICK:
         return images.get(tree.name, {}), []
     views = [view(child, images, excused) for child in tree.children]
@@ -406,13 +429,13 @@ def view(
 
 
 def _is_excused(path: str, images: Sequence[Image], gfids: Collection[Gfid] | None) -> bool:
-    """Is one of these objects at the path, or its directory?"""
+    """Return whether the object at `path`, or its parent directory, is one of `gfids`."""
     directory = path.rpartition("/")[0] or "/"
     return any(image[at].gfid in (gfids or ()) for image in images for at in (path, directory) if at in image)
 
 
 def one_place(tree: Tree, images: Mapping[str, Image], excused: Collection[str]) -> Iterator[str]:
-    """Every name of a unify that is not in its place, except for these paths."""
+    """Yield a message for each misplaced entry of every unify in the tree, except for the paths in `excused`."""
     for child in tree.children:
         yield from one_place(child, images, excused)
     if tree.type != UNIFY or tree.namespace is None:

@@ -1,4 +1,4 @@
-"""Looks for a scene in which replicated storage breaks a promise, and makes it small."""
+"""Search for a scene in which replicated storage violates a guarantee, and shrink it."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from .textbook import textbook
 
 UNDONE_BY = {"loses": "finds", "silent": "finds", "power": "back", "dies": "back", "full": "room", "sick": "well"}
 PLAYS_MAX = 300
-"""At most so many smaller scenes are tried."""
+"""The maximum number of smaller scenes to try while shrinking."""
 
 
 @attrs.define
 class Hunted:
-    """What a search has met that found nothing: without puts and losses it would mean little."""
+    """Coverage statistics of a search that found nothing. Without puts and power losses, a pass would mean little."""
 
     scenes: int = 0
     met: Counter[str] = attrs.field(factory=Counter)
     errors: Counter[str] = attrs.field(factory=Counter)
-    """With what the puts were refused."""
+    """The errors with which puts failed."""
 
     def add(self, story: Story) -> None:
         self.scenes += 1
@@ -57,13 +57,13 @@ def hunt(
     scenes: int = 200,
     seed: int = 0,
 ) -> Hunted:
-    """Play scenes until one breaks a promise: `hunt(lambda copies: Afr("mirror", copies), copies=3)`.
+    """Play scenes until one violates a guarantee: `hunt(lambda copies: Afr("mirror", copies), copies=3)`.
 
-    The first scenes show the best-known faults; `seed` draws the others.
+    The first scenes target well-known replication bugs, and the rest are generated from `seed`.
 
-    What was put and acknowledged must be read from then on, and outlive every loss of power. `factory`, `store` and
-    `copies` are those of `play`. Broken: has the smallest scene that was found, as a table, and the text that plays it
-    again.
+    An acknowledged put must be visible to all later reads and must survive every power loss. `factory`, `store` and
+    `copies` are as for `play`. On a violation, raise `Broken` with the smallest scene found, as a table, and the text
+    that replays it.
     """
     __tracebackhide__ = True
     if factory is None and store is None:
@@ -86,7 +86,7 @@ def hunt(
     hunted = Hunted()
     first = seed if asked.seed is None else asked.seed
     most = 0 if asked.replay else scenes if asked.scenes is None else asked.scenes
-    known = islice(textbook(copies, clients, tried), most // 2)  # a short search draws scenes, too
+    known = islice(textbook(copies, clients, tried), most // 2)  # so that even a short search tries random scenes
     for scene in islice(chain(known, _drawn(first, copies, clients)), most):
         story = tried(scene)
         if story.wrong:
@@ -110,7 +110,7 @@ def _drawn(seed: int, copies: int, clients: int) -> Iterator[list[Line]]:
 
 
 def draw(rng: random.Random, copies: int, clients: int) -> list[Line]:
-    """Puts and gets of one key, some at once, and faults between and amid them."""
+    """Return a random scene: puts and gets of one key, some concurrent, with faults between and during them."""
     disks = disks_of(copies)
     scene: list[Line] = []
     now = 0.0
@@ -135,7 +135,7 @@ def draw(rng: random.Random, copies: int, clients: int) -> list[Line]:
                 add(soon, client, rng.choice(("loses", "silent")), disk)
                 if rng.random() < 0.7:
                     add(soon + rng.choice((0.05, 1.0, 5.0, 20.0)), client, "finds", disk)
-            case "half a put":  # then readers that do not reach the same disks
+            case "half a put":  # followed by readers that reach different disks
                 add(0, client, "put", "x")
                 add(rng.choice((0.02, 0.03, 0.04, 0.05, 0.06)), client, "dies")
                 for reader in rng.sample(CLIENTS[:clients], clients):
@@ -148,7 +148,7 @@ def draw(rng: random.Random, copies: int, clients: int) -> list[Line]:
 
 
 class _Smaller:
-    """Leaves out lines, then takes whole seconds, as long as the same kind of promise is broken."""
+    """Shrinks a scene while it has the same kind of violation: removes lines, then renumbers times as whole seconds."""
 
     def __init__(self, story: Story, tried: Callable[[Sequence[Line]], Story]) -> None:
         self.best, self._tried, self._left = story, tried, PLAYS_MAX

@@ -1,10 +1,11 @@
-"""Checks whether the history of one register is linearizable. A register is a block of a file or a name in a directory.
+"""Check whether the history of one register, such as a file block or a directory entry, is linearizable.
 
-Each operation takes effect at one moment between its call and its return. A history is linearizable if moments can be
-chosen so that every read gives the value written last. A write with outcome unknown returns at infinity.
+Each operation takes effect at one instant between its call and its return. A history is linearizable if these instants
+can be chosen so that every read returns the most recently written value. A write whose outcome is unknown returns at
+infinity.
 
-`zones` is fast (n log n) and needs every written value to be unique. `search` takes any values and tries orders (Wing,
-Gong, Lowe): it is for small histories, and to check `zones` itself.
+`zones` is fast (n log n) but requires every written value to be unique. `search` accepts any values and tries possible
+orders (Wing, Gong, Lowe). It is meant for small histories, and for testing `zones` itself.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import attrs
 
 NEVER = math.inf
 SEARCH_MAX = 64
-"""`search` accepts at most so many operations: its work grows steeply with the number that overlap."""
+"""The maximum number of operations for `search`, whose cost grows steeply with the number of concurrent ones."""
 
 
 class Access(Enum):
@@ -50,10 +51,10 @@ def write(value: Hashable, called: float, returned: float = NEVER) -> Operation:
 
 @attrs.frozen
 class _Zone:
-    """The first return and the last call among all operations of one value.
+    """The earliest return and the latest call among all operations on one value.
 
-    If the first return is before the last call (a forward zone), the register held the value all the time between them.
-    Otherwise (a backward zone) the register may have held it for one moment only, anywhere between them.
+    If the earliest return precedes the latest call (a forward zone), the register held the value throughout that
+    interval. Otherwise (a backward zone) it may have held the value for only an instant, anywhere in the interval.
     """
 
     value: Hashable
@@ -74,7 +75,10 @@ class _Zone:
 
 
 def zones(operations: Iterable[Operation], initial: Hashable = None) -> str:
-    """Why a history of unique values is not linearizable, or "" (Gibbons and Korach). ValueError: values not unique."""
+    """Return why a history is not linearizable, or "" if it is, using Gibbons and Korach's algorithm.
+
+    Raise `ValueError` if the written values are not unique.
+    """
     writes: dict[Hashable, Operation] = {initial: Operation(Access.WRITE, initial, -math.inf, -math.inf)}
     reads: dict[Hashable, list[Operation]] = {}
     for operation in operations:
@@ -93,13 +97,13 @@ def zones(operations: Iterable[Operation], initial: Hashable = None) -> str:
     for value, written in writes.items():
         members = [written, *reads.get(value, ())]
         if written.maybe and len(members) == 1:
-            continue  # no read saw this write of unknown outcome: it may as well not have happened
+            continue  # no read saw this write of unknown outcome, so assume that it never happened
         found.append(_Zone(value, min(each.returned for each in members), max(each.called for each in members)))
     return _conflict(found)
 
 
 def _conflict(found: list[_Zone]) -> str:
-    """Two values that the register must have held at one time; or a value that had no moment left for it."""
+    """Describe two overlapping forward zones, or a backward zone inside a forward one. Otherwise return ""."""
     forward = sorted((zone for zone in found if zone.forward), key=lambda zone: zone.low)
     for one, other in pairwise(forward):
         if other.low < one.high:
@@ -116,8 +120,10 @@ def _conflict(found: list[_Zone]) -> str:
 
 
 def search(operations: Iterable[Operation], initial: Hashable = None) -> bool:
-    """Is there an order in which every read gives the value written last? Tries each operation that may come next, and
-    no state twice."""
+    """Return whether there is an order in which every read returns the most recently written value.
+
+    The search tries each operation that may come next, and visits no state twice.
+    """
     todo = sorted(operations, key=lambda each: each.called)
     if len(todo) > SEARCH_MAX:
         raise ValueError(f"{len(todo)} operations are more than {SEARCH_MAX}")

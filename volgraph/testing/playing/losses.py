@@ -1,11 +1,10 @@
-"""What a loss of power may do without breaking a promise.
+"""What a power loss is allowed to do without violating a guarantee.
 
-It may undo an operation that was acked but not fsynced, once fewer than a quorum of the bricks that took the operation
-have kept their power. It may leave split-brain where it took the last copy that was surely
-good.
+It may undo an operation that was acknowledged but not fsynced, once fewer than a quorum of the bricks that applied the
+operation have kept their power. It may cause split-brain if it hits the last replica that was known to be good.
 
-The plan tells which bricks took an operation. A brick does not count if it was in trouble at the time, or perhaps not
-healed yet.
+The fault plan determines which bricks applied an operation. A brick does not count if it was affected by a fault at the
+time, or might not have been healed yet.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ from .tree import AFR, BRICK, Tree
 from .workload import UNDONE_BY, Fault, Go
 
 HEALED_SECONDS = 20.0
-"""So long after the last trouble every brick is connected and healed again."""
+"""The time after the last fault by which every brick has reconnected and been healed."""
 SILENT_SECONDS = 60.0
-"""A silent connection is given up after this time. Until then its brick misses changes."""
+"""The timeout of a silent connection. Until it expires, the brick misses changes."""
 
 
 @attrs.frozen
 class Trouble:
-    """From `start` to `end` the brick may miss changes."""
+    """An interval from `start` to `end` during which the brick may miss changes."""
 
     brick: str
     start: float
@@ -35,8 +34,11 @@ class Trouble:
 
 
 def holds(tree: Tree, bricks: Collection[str]) -> bool:
-    """Do these bricks hold all that the tree promises to keep? An afr without a quorum needs all its children: it goes
-    on with any of them, so that the others may lack the change."""
+    """Return whether these bricks are enough to hold everything that the tree guarantees to keep.
+
+    An afr without a quorum needs all its children. It stays available with any one of them, so the others may lack the
+    change.
+    """
     if tree.type == BRICK:
         return tree.name in bricks
     held = [number for number, child in enumerate(tree.children) if holds(child, bricks)]
@@ -46,7 +48,10 @@ def holds(tree: Tree, bricks: Collection[str]) -> bool:
 
 
 def troubles(faults: Iterable[Fault]) -> list[Trouble]:
-    """When each brick may miss changes. A heal waits for all bricks, so the trouble of one lasts until all are well."""
+    """Return the intervals in which each brick may miss changes.
+
+    A heal waits for all bricks, so one brick's interval lasts until all of them have recovered.
+    """
     found: list[Trouble] = []
     ordered = sorted(faults, key=lambda fault: fault.when)
     for fault in ordered:
@@ -62,7 +67,7 @@ def troubles(faults: Iterable[Fault]) -> list[Trouble]:
 
 
 def undone_at(fault: Fault, faults: Iterable[Fault]) -> float:
-    """When the fault is mended; infinite if never."""
+    """Return the time at which the fault is undone, or infinity if it never is."""
     undone = (each.when for each in faults if each.what is UNDONE_BY[fault.what] and same(fault, each))
     return min((when for when in undone if when >= fault.when), default=math.inf)
 
@@ -82,7 +87,7 @@ def _all_well(trouble: Trouble, others: Sequence[Trouble]) -> float:
 
 @attrs.define
 class Losses:
-    """The losses of power of one plan, over one tree."""
+    """The power losses of one fault plan on one tree."""
 
     tree: Tree
     faults: Sequence[Fault]
@@ -93,12 +98,14 @@ class Losses:
         self.troubles = [
             attrs.evolve(trouble, brick=brick)
             for trouble in troubles(self.faults)
-            for brick in servers[trouble.brick].bricks()  # the trouble of a served node affects all bricks below it
+            for brick in servers[trouble.brick].bricks()  # a fault of a served node affects all bricks below it
         ]
 
     def undo_from(self, called: float, returned: float, synced: float) -> float:
-        """From when on an acked operation may be undone. `synced` is when an fsync that covers it was acked: a later
-        loss of power undoes nothing. Infinite: never."""
+        """Return the time from which an acknowledged operation may be undone, or infinity if it never may.
+
+        `synced` is when an fsync that covers the operation was acknowledged. A later power loss undoes nothing.
+        """
         whole = set(self.tree.bricks())
         whole -= {trouble.brick for trouble in self.troubles if trouble.start <= returned and called <= trouble.end}
         for fault in sorted(self.faults, key=lambda fault: fault.when):
@@ -109,8 +116,11 @@ class Losses:
         return math.inf
 
     def may_split(self, mirror: Tree) -> bool:
-        """May the copies of this afr of bricks blame each other, with none known to be good? Only where one lost its
-        power while every other was in trouble: it may have been the only copy without blame."""
+        """Return whether the replicas of this afr over bricks may end up in split-brain.
+
+        That is allowed only if one replica lost power while all the others may have been missing changes, since it may
+        have been the only unblamed one.
+        """
         copies = {child.name for child in mirror.children}
         return any(
             copies - {fault.brick} <= {each.brick for each in self.troubles if each.start <= fault.when <= each.end}

@@ -1,4 +1,4 @@
-"""Shows what happens in a scene: clients that use replicated storage while disks and connections fail."""
+"""Play a scene, in which clients use replicated storage while disks and connections fail, and show the result."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from .simulate import innermost
 from .stage import Factory, Files, MakesStore, Played, Stage, quiet, refuse_others, seeded
 
 STEPS_MAX = 2000, 100_000
-"""More steps of tasks, at one moment or in all, are no work any more: nine disks and four clients need a tenth."""
+"""The livelock limits on task steps: at one instant, and in total. Nine disks and four clients need a tenth of them."""
 NO_PAUSE = "something tries again and again without a pause: let it wait between two tries, as by anyio.sleep(1)"
 
 
 @attrs.frozen(eq=False)
 class Story:
-    """What happened. `wrong` is the promise that was broken, in a sentence, or ""."""
+    """The outcome of a scene. `wrong` describes the violated guarantee in one sentence, or is ""."""
 
     scene: Sequence[Line]
     played: Played
     kind: str
-    """The kind of what is wrong."""
+    """The category of the violation."""
     wrong: str
 
     @property
     def fault(self) -> Exception | None:
-        """The first error of the store that is no refusal."""
+        """The first unexpected exception from the store, meaning one that is not an `OSError`."""
         return next((done.fault for done in self.played.done if done.fault), None)
 
     @property
@@ -47,11 +47,11 @@ class Story:
         return f"Story({self.replay!r})"
 
     def svg(self) -> str:
-        """The same as a picture."""
+        """Return the timeline as an SVG image."""
         return timeline.svg(self.scene, self.played, self.wrong)
 
     def _repr_svg_(self) -> str:
-        """So a notebook shows it."""
+        """Let notebooks display the story as an image."""
         return self.svg()
 
 
@@ -64,15 +64,17 @@ def play(
     seed: int = 0,
     backend: str = "asyncio",
 ) -> Story:
-    """Play a scene, and tell it: `print(play("0 one put x; 10 a power", lambda copies: Afr("mirror", copies)))`.
+    """Play a scene and return its `Story`.
 
-    `factory(copies)` makes the translator over the disks. A put is then a file that is written and synced. Or `store`
-    is a class of your own, made from one Volume for each disk, with `async put(key, value)` and `async get(key)`. With
-    both, it gets the one Volume over the translator.
+    For example: `print(play("0 one put x; 10 a power", lambda copies: Afr("mirror", copies)))`.
 
-    In the scene clients `one` to `four` do `put KEY`, `get KEY`, `loses DISK`, `silent DISK`, `finds DISK` and `dies`;
-    disks `a`, `b`... do `power`, `dies`, `back`, `full`, `room`, `sick` and `well`. At the end all is mended, and a
-    client `last` reads every key. Equal arguments give equal stories.
+    `factory(copies)` creates the translator over the disks; a put then writes and syncs a file. Alternatively, `store`
+    is your own class, constructed from one `Volume` per disk, with `async put(key, value)` and `async get(key)`. If
+    both are given, `store` gets the single `Volume` over the translator.
+
+    In the scene, the clients `one` to `four` can do `put KEY`, `get KEY`, `loses DISK`, `silent DISK`, `finds DISK` and
+    `dies`. The disks `a`, `b` and so on can do `power`, `dies`, `back`, `full`, `room`, `sick` and `well`. At the end
+    all faults are cleared, and a client named `last` reads every key. Equal arguments give equal stories.
     """
     if factory is None and store is None:
         raise ValueError("name what to play with: play(scene, factory) for a translator, or play(scene, store=...)")
@@ -98,7 +100,7 @@ def perform(
         with seeded(seed), quiet():
             played = run(main, seed, backend, *STEPS_MAX).value
     except Exception as raised:
-        raised.__notes__.pop()  # the last tasks that ran, which tell nothing to those who wrote none of them
+        raised.__notes__.pop()  # drop the list of recent tasks, which are internal and mean nothing to the user
         error = SimLivelock(NO_PAUSE) if isinstance(raised, SimLivelock) else innermost(raised)
         error.add_note(f"in the scene {text_of(scene)!r}")
         raise error from None

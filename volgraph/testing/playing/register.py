@@ -1,4 +1,4 @@
-"""Judges a scene: each key is a register. What was put and acknowledged is read from then on, until another put."""
+"""Check a scene by treating each key as a register: reads return an acknowledged put until another put replaces it."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from . import linearizable
 from .linearizable import NEVER
 
 LAST = "last"
-"""The client that reads everything at the end, when all is well again."""
+"""The name of the client that reads everything at the end, after all faults are cleared."""
 
 
 @attrs.define
 class Done:
-    """A `put` or `get` of a client. `value` is what it wrote or read; None: nothing was there."""
+    """A client's `put` or `get`. `value` is what it wrote or read, or None if the key was absent."""
 
     client: str
     does: str
@@ -29,14 +29,14 @@ class Done:
     returned: float = math.inf
     error: str = ""
     fault: Exception | None = None
-    """An error that is no refusal."""
+    """An unexpected exception, meaning one that is not an `OSError`."""
 
     @property
     def acked(self) -> bool:
         return self.returned < math.inf and not self.error
 
     def __str__(self) -> str:
-        """As in `put x1: ok` and `get x: nothing`."""
+        """Format the operation, as in `put x1: ok` or `get x: nothing`."""
         if self.does == "put":
             answer = "ok" if self.acked else self.error or "no answer"
             return f"put {self.value}: {answer}"
@@ -44,15 +44,18 @@ class Done:
 
 
 class Wrong(NamedTuple):
-    """A promise that was broken."""
+    """A violated guarantee."""
 
     kind: str
     sentence: str
 
 
 def wrong(done: Sequence[Done], strict: bool, losses: Sequence[float] = ()) -> Wrong | None:
-    """The first promise that was broken. Without `strict` reads, a put that failed may be read once and not again, as
-    another copy may not have it. `losses`: when disks lost their power."""
+    """Return the first violation, or None. `losses` holds the times at which disks lost power.
+
+    Without `strict` reads, a failed put may be seen by one read and not by the next, because another replica may not
+    have it.
+    """
     return next(_all_wrong(done, strict, losses), None)
 
 
@@ -79,17 +82,18 @@ def _all_wrong(done: Sequence[Done], strict: bool, losses: Sequence[float]) -> I
 
 
 def _between_losses(puts: Sequence[Done], reads: Sequence[Done], losses: Sequence[float]) -> Iterator[list[Done]]:
-    """For each time between two losses of power, the reads so far that must fit together.
+    """For each interval between power losses, yield the reads so far that must be mutually consistent.
 
-    Every disk shows bytes before it has synced them. So a loss may take a put that is not acknowledged by then, though
-    it has been read. Such a read binds the others up to that loss, and none after it."""
+    Every disk serves data before syncing it, so a power loss may undo an unacknowledged put that has already been read.
+    Such a read constrains the other reads up to that power loss, but not those after it.
+    """
     for since, until in pairwise([-math.inf, *losses, math.inf]):
         unsafe = {put.value for put in puts if not put.acked or put.returned > since}
         yield [read for read in reads if read.returned <= until and (read.called >= since or read.value not in unsafe)]
 
 
 def _stale(puts: Sequence[Done], reads: Sequence[Done]) -> Iterator[Wrong]:
-    """Reads of something older than what was surely there."""
+    """Yield a violation for each read of a stale value, or of one that was never written."""
     by_value = {put.value: put for put in puts}
     for read in sorted(reads, key=lambda each: each.returned):
         seen = f"{read.client} read {read.value or 'nothing'} at {read.called:.2f} s"
@@ -98,7 +102,7 @@ def _stale(puts: Sequence[Done], reads: Sequence[Done]) -> Iterator[Wrong]:
             yield Wrong("strange", f"{seen}, which nobody has put")
             continue
         if older is not None and not older.acked:
-            continue  # it may have happened at any time
+            continue  # a failed put may take effect at any time
         until = -math.inf if older is None else older.returned
         for put in puts:
             if put.acked and put.called > until and put.returned < read.called:

@@ -1,11 +1,11 @@
-"""A scene as text: who does what, and when.
+"""The text format of a scene, which says who does what and when.
 
     0   one put x
     10  one loses b;  10  two loses a
     20  one put x;    20  two put x
 
-Each line, or part up to a `;`, is `SECONDS WHO DOES [WHAT]`. A failure prints this text, `play` and pytest's
-`--volgraph-replay` take it.
+Events are separated by newlines or `;`, and each has the form `SECONDS WHO DOES [WHAT]`. A failure prints this text,
+and both `play` and pytest's `--volgraph-replay` accept it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ KEY = re.compile(r"\w{1,20}")
 
 @attrs.frozen
 class Line:
-    """`one put x`, `one loses b`, `b power`... at so many seconds."""
+    """One timed event of a scene, such as `one put x`, `one loses b` or `b power`."""
 
     seconds: float
     who: str
@@ -45,14 +45,14 @@ def text_of(scene: Sequence[Line]) -> str:
 
 
 def disks_of(copies: int) -> str:
-    """The names of so many disks."""
+    """Return the names of the first `copies` disks."""
     if not 1 <= copies <= COPIES_MAX:
         raise ValueError(f"copies={copies}: choose 1 to {COPIES_MAX} disks")
     return DISKS[:copies]
 
 
 def read(text: str, copies: int) -> list[Line]:
-    """The lines of a scene, by their time. ValueError names the line that is wrong, and what could stand there."""
+    """Parse a scene into lines sorted by time. A `ValueError` names the invalid line and what was expected."""
     __tracebackhide__ = True
     parts = [" ".join(part.split()) for part in re.split("[;\n]", text)]
     lines = map(_line, filter(None, parts), repeat(disks_of(copies)))

@@ -1,8 +1,10 @@
-"""One machine, one mirror, several programs: the first one has the disks, and the others use the volume through it.
+"""Simulate several processes that share one mirror on one machine.
+
+The first process owns the bricks, and the others use the volume through it.
 
     history = simulate(tree, draw_workload(7), draw_owners(7), seed=7, cluster_type=OneMachine)
 
-`KILL` ends the program that has the disks, by SIGKILL or in order, and `RESTART` starts the next one.
+`KILL` stops the owner, either by SIGKILL or cleanly, and `RESTART` starts the next one.
 """
 
 from __future__ import annotations
@@ -41,8 +43,10 @@ DISK_MICROSECONDS = 3000
 
 
 def draw_owners(seed: int, tree: Tree, clients: int = 2, count: int = 10, seconds: float = 15.0) -> list[Fault]:
-    """Owners that end, and the next ones, which start a while later; and clients that are killed. The clients should
-    pause for a few hundredths of a second only: then most owners end in the middle of a change."""
+    """Return random faults that stop the owner, start its successor a little later, and kill clients.
+
+    Use a workload with pauses of a few hundredths of a second, so that most owners stop in the middle of a change.
+    """
     rng = random.Random(f"{seed}/owners")
     brick, when, found = next(tree.bricks()), 0.0, list[Fault]()
     for _ in range(count):
@@ -58,12 +62,12 @@ def draw_owners(seed: int, tree: Tree, clients: int = 2, count: int = 10, second
 
 
 def slow(disk: Memory) -> DelayGen:
-    """Half of all calls wait, so that an owner may be killed between the copies of one change."""
+    """Delay half of all calls, so that an owner can be killed when a change has reached only some replicas."""
     return DelayGen(disk.name.removesuffix("-disk"), [disk], delay_percentage=50, delay_duration=DISK_MICROSECONDS)
 
 
 class OneMachine(Cluster):
-    """The hosts of a cluster are the disks here. One process has all of them."""
+    """A cluster whose `hosts` are local disks, all owned by one process."""
 
     def __init__(self, tree: Tree, seed: int, tasks: anyio.abc.TaskGroup) -> None:
         super().__init__(tree, seed, tasks)
@@ -112,7 +116,7 @@ class OneMachine(Cluster):
 
 @attrs.define(eq=False)
 class Owner:
-    """The process that has the disks."""
+    """The process that owns the bricks."""
 
     machine: OneMachine
     name: str

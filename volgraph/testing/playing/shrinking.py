@@ -1,9 +1,9 @@
-"""Shrinks the plan of a run that broke an invariant, down to the steps and faults that are needed to break it.
+"""Shrink the plan of a failing run to the steps and faults that are needed to violate an invariant.
 
     assert_or_shrink(simulate(tree, draw_workload(7), draw_faults(7, tree), seed=7))
 
-Faults and steps are taken away, first many at once and at last one by one, as long as an invariant is broken that the
-whole plan broke. The remaining ones keep their time.
+Faults and steps are removed, first in large chunks and finally one by one, as long as the run still violates an
+invariant that the full plan violated. The remaining ones keep their times.
 """
 
 from __future__ import annotations
@@ -22,21 +22,24 @@ from .workload import UNDONE_BY, Fault, Step
 P = TypeVar("P")
 
 RUNS_MAX = 2000
-"""At most so many simulations are tried."""
+"""The maximum number of simulations to run while shrinking."""
 
 Fails: TypeAlias = Callable[[History], bool]
 Timed: TypeAlias = tuple[int, float, Step]
-"""A client's number, the time at which a step begins if all steps take no time, and the step."""
+"""A client number, the step's start time assuming that steps take no time, and the step."""
 
 
 def broken(history: History) -> frozenset[str]:
-    """The ids of the invariants that a run has broken."""
+    """Return the ids of the invariants that a run violated."""
     return frozenset(wrong.partition(":")[0] for wrong in violations(history))
 
 
 def assert_or_shrink(history: History) -> None:
-    """AssertionError if an invariant is broken. It shows the smallest plan that breaks it, the operations of that run,
-    and the plan as Python code for a test."""
+    """Raise an `AssertionError` if an invariant is violated.
+
+    The message shows the smallest failing plan found, the operations of its run, and the plan as Python code for a
+    test.
+    """
     small = shrink(history)
     try:
         assert_invariants(small)
@@ -45,8 +48,11 @@ def assert_or_shrink(history: History) -> None:
 
 
 def shrink(history: History, fails: Fails | None = None, runs_max: int = RUNS_MAX) -> History:
-    """The run of the smallest plan found that still `fails`. By default a run fails if it breaks an invariant that
-    `history` broke. A `history` that breaks none is returned as it is."""
+    """Return the run of the smallest plan found that still `fails`.
+
+    By default, a run fails if it violates an invariant that `history` violated. If `history` violates none, it is
+    returned unchanged.
+    """
     if fails is None:
         ids = broken(history)
         if not ids:
@@ -60,14 +66,14 @@ def shrink(history: History, fails: Fails | None = None, runs_max: int = RUNS_MA
 
 @attrs.define
 class _Search:
-    """`best` is the smallest run found so far."""
+    """The state of a shrink. `best` is the smallest failing run found so far."""
 
     best: History
     fails: Fails
     runs_left: int
 
     def smaller(self) -> bool:
-        """Take away all faults and steps that are not needed. Was there any?"""
+        """Remove the faults and steps that are not needed, and return whether there were any."""
         before = _size(self.best)
         spare(_with_what_undoes_it(self.best.faults), lambda left: self._still(sum(left, ()), self.best.workload))
         spare(list(self.best.faults), lambda left: self._still(left, self.best.workload))
@@ -80,7 +86,7 @@ class _Search:
         self.runs_left -= 1
         try:
             tried = simulate(self.best.tree, workload, faults, self.best.seed, self.best.backend)
-        except Exception:  # this smaller plan fails in another way
+        except Exception:  # this smaller plan fails in a different way
             return False
         if not self.fails(tried):
             return False
@@ -89,7 +95,7 @@ class _Search:
 
 
 def spare(pieces: list[P], still: Callable[[list[P]], bool]) -> None:
-    """Leave out as many pieces as possible while `still` says of the rest that it fails."""
+    """Remove as many pieces as possible while `still` reports that the remainder fails."""
     length = len(pieces)
     while length:
         at = 0
@@ -107,7 +113,7 @@ def _size(history: History) -> int:
 
 
 def _with_what_undoes_it(faults: Iterable[Fault]) -> list[tuple[Fault, ...]]:
-    """Each fault with the one that mends it: the two are left out together."""
+    """Pair each fault with the one that undoes it, so that the two are removed together."""
     found: list[tuple[Fault, ...]] = []
     for fault in faults:
         broke = [at for at, each in enumerate(found) if UNDONE_BY.get(each[0].what) is fault.what and len(each) == 1]
@@ -128,7 +134,7 @@ def _timed(history: History) -> Iterator[Timed]:
 
 
 def _workload(steps: Iterable[Timed]) -> list[list[Step]]:
-    """The steps as a workload. Each step keeps its time: its pause covers those of the steps that were left out."""
+    """Rebuild a workload from timed steps. Each step keeps its time, so its pause absorbs those of removed steps."""
     workload: dict[int, list[Step]] = {}
     now: dict[int, float] = {}
     for client, when, step in steps:
@@ -142,7 +148,7 @@ def _workload(steps: Iterable[Timed]) -> list[list[Step]]:
 
 
 def code(history: History) -> str:
-    """The plan as Python code. Its names are in this package's `simulate`, `workload` and `tree`."""
+    """Return the plan as Python code. It uses names from this package's `simulate`, `workload` and `tree` modules."""
     lines = ["simulate(", f"    {tree_code(history.tree)},", "    ["]
     for steps in history.workload:
         lines += ["        [", *(f"            {_step_code(step)}," for step in steps), "        ],"]
@@ -176,6 +182,6 @@ def _fault_code(fault: Fault) -> str:
 
 
 def _more(what: Step | Fault) -> list[str]:
-    """The fields after the first three that differ from their defaults."""
+    """Format the fields after the first three as keyword arguments, omitting those that have their default value."""
     fields = [(field, getattr(what, field.name)) for field in attrs.fields(type(what))[3:]]
     return [f"{field.name}={value!r}" for field, value in fields if value != field.default]

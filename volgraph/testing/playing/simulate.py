@@ -1,9 +1,10 @@
-"""A whole cluster under virtual time: clients, network, servers and bricks in one thread, driven by one seed.
+"""Simulate a whole cluster under virtual time: clients, network, servers and bricks, in one thread and from one seed.
 
     history = simulate(afr("mirror", brick("a"), brick("b")), draw_workload(7), draw_faults(7, tree), seed=7)
     assert_invariants(history)
 
-First the clients work while faults happen; then the faults stop, a healer heals, and everything is read once more.
+The clients first run their workloads while faults are injected. Then the faults are cleared, a healer runs, and
+everything is read once more.
 """
 
 from __future__ import annotations
@@ -30,9 +31,9 @@ from .workload import BLOCK_BYTES, BLOCKS, NAMES, Do, Fault, Step, Workload
 
 CONNECT_SECONDS = 60.0
 GIVE_UP_SECONDS = 10 * SECONDS_MAX
-"""After this time an operation that does not end (I22) is cancelled, so that the client goes on."""
+"""An operation that hangs (I22) is cancelled after this time, so that the client can continue."""
 SETTLE_SECONDS = 120.0
-"""By then every connection that is dead has been given up by both sides."""
+"""Long enough for both ends of every dead connection to time out."""
 HEAL_ROUNDS_MAX = 10
 HEAL_PAUSE_SECONDS = 30.0
 
@@ -45,9 +46,9 @@ def simulate(
     backend: str = "asyncio",
     cluster_type: type[Cluster] = Cluster,
 ) -> History:
-    """Run it, and give the record. Equal arguments give equal records and traces, on every machine.
+    """Run a simulation and return its history. Equal arguments give equal histories and traces, on every machine.
 
-    What escapes (SimDeadlock, SimLivelock, a bug) carries the plan as a note.
+    An exception that propagates (`SimDeadlock`, `SimLivelock` or a bug) carries the plan as a note.
     """
     history = History(seed, backend, tree, workload, faults)
 
@@ -76,7 +77,7 @@ def simulate(
 
 
 def innermost(error: Exception) -> Exception:
-    """The error itself, out of the groups of one in which task groups wrap it."""
+    """Unwrap an exception from the single-member exception groups that task groups put around it."""
     while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
         for note_of_group in getattr(error, "__notes__", ()):
             error.exceptions[0].add_note(note_of_group)
@@ -96,7 +97,7 @@ async def _suffer(cluster: Cluster, history: History) -> None:
 
 
 async def _client(cluster: Cluster, history: History, name: str, steps: Sequence[Step]) -> None:
-    """Run a client's steps. When its process is killed, the next one goes on after the step that was under way."""
+    """Run a client's steps. If its process is killed, the next process resumes after the interrupted step."""
     left, made = deque(steps), 0
     while left:
         async with cluster.process(name) as graph:
@@ -109,7 +110,7 @@ async def _client(cluster: Cluster, history: History, name: str, steps: Sequence
 
 
 async def _heal_and_read(cluster: Cluster, history: History) -> None:
-    """Heal from the lowest afr up until a heal changes nothing any more. Then read everything from the top."""
+    """Heal the afrs bottom-up until a heal makes no more progress, then read everything through the top node."""
     async with cluster.client(HEALER) as graph:
         await graph.heard_from_all(CONNECT_SECONDS)
         graphs = [*(host.graph for host in cluster.inner.values() if host.graph is not None), graph]
@@ -117,7 +118,7 @@ async def _heal_and_read(cluster: Cluster, history: History) -> None:
         for _ in range(HEAL_ROUNDS_MAX):
             before = history.split
             history.heal_left, history.split = await _heal(mirrors)
-            if not history.heal_left and history.split == before:  # nothing is split, or what waits for a person
+            if not history.heal_left and history.split == before:  # any split-brain that remains needs an operator
                 break
             await anyio.sleep(HEAL_PAUSE_SECONDS)
         worker = Worker(HEALER, graph, history.events)
@@ -128,8 +129,11 @@ async def _heal_and_read(cluster: Cluster, history: History) -> None:
 
 
 async def _heal(mirrors: Sequence[Afr]) -> tuple[str, dict[str, frozenset[Gfid]]]:
-    """Why something could not be healed now, or ""; and by afr, the objects in split-brain and those that wait for
-    them."""
+    """Heal each afr once.
+
+    Return why something could not be healed (or ""), and for each afr the objects in split-brain and those blocked by
+    them.
+    """
     left, split = [], {}
     for node in mirrors:
         with anyio.move_on_after(GIVE_UP_SECONDS) as limit:
@@ -150,13 +154,13 @@ async def _heal(mirrors: Sequence[Afr]) -> tuple[str, dict[str, frozenset[Gfid]]
 
 @attrs.define
 class Worker:
-    """Makes the steps of one client, and records each as an event."""
+    """Executes the steps of one client, and records each as an event."""
 
     name: str
     graph: Graph
     events: list[Event]
     _made: int = 0
-    """The number of steps made under this name. It is a part of each value, so that no value is written twice."""
+    """The number of steps this client has executed. Each written value includes it, which makes the value unique."""
 
     @property
     def top(self) -> Translator:
@@ -248,7 +252,7 @@ class Worker:
 
 
 def _as_if_whole(left: Mapping[str, LeftBehind]) -> dict[str, LeftBehind]:
-    """See `without_bytes`."""
+    """Present per-file arbiters as full replicas; see `as_if_whole`."""
     names = [*left]
     images, marks = as_if_whole(names, [each.image for each in left.values()], [each.marks for each in left.values()])
     return {

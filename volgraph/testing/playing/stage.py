@@ -1,4 +1,4 @@
-"""The clients and disks of a scene, under virtual time."""
+"""Run the clients and disks of a scene under virtual time."""
 
 from __future__ import annotations
 
@@ -35,16 +35,20 @@ from .tree import AFR, Tree, brick
 CONNECT_SECONDS = 2.0
 GIVE_UP_SECONDS = 300.0
 SETTLE_SECONDS = 100.0
-"""By then every silent connection has been given up, and made anew."""
+"""Long enough for every silent connection to time out and reconnect."""
 LAST_TRIES = 10
 LOOK_MAX = 40
-"""So much is told of what is on a disk."""
+"""The maximum length of the summary of a disk's contents."""
 AWAY_SECONDS = 1.0
-"""So long after its end a client is started again."""
+"""The delay before a killed client restarts."""
 
 
 class Store(Protocol):
-    """What a scene tries: made from one Volume for each disk, or from the one over a translator. An OSError refuses."""
+    """The key-value store that a scene tests.
+
+    It is built from one `Volume` per disk, or from the single `Volume` over a translator. It rejects an operation by
+    raising `OSError`.
+    """
 
     async def put(self, key: str, value: bytes) -> None: ...
     async def get(self, key: str) -> bytes | None: ...
@@ -55,7 +59,7 @@ MakesStore: TypeAlias = Callable[[list[Volume]], Store]
 
 
 def refuse_others(factory: Factory | None, disks: str) -> None:
-    """TypeError if it makes no translator. In a simulation the same error would be harder to read."""
+    """Raise `TypeError` unless `factory` returns a translator. In a simulation the error would be harder to read."""
     __tracebackhide__ = True
     below: list[Translator] = [to_brick(name) for name in disks]
     if factory is not None:
@@ -63,7 +67,7 @@ def refuse_others(factory: Factory | None, disks: str) -> None:
 
 
 class Files:
-    """Each key is a file. A put ends when a loss of power can take neither its bytes nor its name."""
+    """A store that keeps each key in a file. A put returns once both the data and the directory entry are durable."""
 
     def __init__(self, volumes: Sequence[Volume]) -> None:
         (self.volume,) = volumes
@@ -75,7 +79,7 @@ class Files:
         await self.volume.fsync("/")
 
     async def _opened(self, key: str) -> File:
-        """Never with `wb`: that would empty the file that another client has just made and been promised."""
+        """Open or create the file. Mode `wb` could truncate away another client's acknowledged put."""
         with suppress(FileNotFoundError):
             return await self.volume.open(key, "r+b")
         with suppress(FileExistsError):
@@ -91,15 +95,15 @@ class Files:
 
 @attrs.define(eq=False)
 class Played:
-    """What happened."""
+    """The record of a played scene."""
 
     done: list[Done]
     disks: dict[str, str]
-    """By disk, what is on it at the end."""
+    """A summary of each disk's final contents."""
     strict: bool
-    """No translator has reads that may see a put that failed, once."""
+    """Whether every afr has strict reads, so that a failed put cannot be seen by one read and missed by the next."""
     losses: Sequence[float] = ()
-    """When disks lost their power."""
+    """The times at which disks lost power."""
 
 
 @attrs.define(eq=False)
@@ -108,14 +112,14 @@ class _Client:
     store: Store
 
     async def connected(self) -> Store:
-        """The store, once all disks are there that can be reached."""
+        """Wait until all reachable disks are connected, and return the store."""
         for graph in self.graphs:
             await graph.heard_from_all(CONNECT_SECONDS)
         return self.store
 
 
 class Stage(Cluster):
-    """Each client has a store of its own."""
+    """A cluster that plays a scene. Each client has its own store."""
 
     def __init__(
         self,
@@ -163,7 +167,7 @@ class Stage(Cluster):
         return Played(done, {name: await self._look(name) for name in self.hosts}, self.strict, self._losses)
 
     async def _work(self, client: str, left: deque[tuple[Line, str | None]], done: list[Done]) -> None:
-        """A client whose process ends goes on with its next line in another one."""
+        """Run one client's lines. If its process is killed, a new process continues with the next line."""
         opened: Any
         while left:
             async with self.process(client) as opened:
@@ -215,7 +219,7 @@ class Stage(Cluster):
                 host.cure()
 
     async def _look(self, name: str) -> str:
-        """The files on one disk."""
+        """Return a summary of the files on one disk."""
         async with self.graph("looks", to_brick(name)) as graph:
             await graph.up(CONNECT_SECONDS)
             volume = Volume(graph, umask=0o022)
@@ -226,8 +230,11 @@ class Stage(Cluster):
 
 
 def _with_values(scene: Sequence[Line]) -> list[tuple[Line, str | None]]:
-    """The operations. The puts of x write x1, x2... in the order of the scene; or x01, x02... if they are ten or
-    more, as a put in place must cover all of the value before it."""
+    """Return the scene's operations, each with the value that it writes, if any.
+
+    The puts of x write x1, x2 and so on, in scene order. With ten or more they write x01, x02 and so on, because an
+    in-place put must overwrite all of the previous value.
+    """
     numbers: Counter[str] = Counter()
     totals = Counter(line.what for line in scene if line.does == "put")
     found: list[tuple[Line, str | None]] = []
@@ -241,16 +248,19 @@ def _with_values(scene: Sequence[Line]) -> list[tuple[Line, str | None]]:
 
 
 async def _operate(store: Any, operation: Done) -> None:
-    """An OSError refuses. Any other error is a fault of the store, which the story tells."""
+    """Run one operation and record its outcome.
+
+    An `OSError` is a legitimate failure. Any other exception is a bug in the store, which the story reports.
+    """
     try:
         with anyio.move_on_after(GIVE_UP_SECONDS):
             try:
                 await _cancelled_once(_ask(store, operation))
-            except* OSError as refused:  # also in a group, as a task group of the store raises it
+            except* OSError as refused:  # also inside a group, as raised by a task group in the store
                 error: BaseException = refused
                 while isinstance(error, BaseExceptionGroup):
                     error = error.exceptions[0]
-                told = str(error) or type(error).__name__  # that of `asyncio.timeout` is "", which would acknowledge
+                told = str(error) or type(error).__name__  # `asyncio.timeout` gives "", which would count as success
                 operation.error = errno.errorcode.get(getattr(error, "errno", None) or 0, told)
             operation.returned = anyio.current_time()
     except anyio.get_cancelled_exc_class():
@@ -263,12 +273,12 @@ async def _operate(store: Any, operation: Done) -> None:
 
 
 async def _cancelled_once(work: Coroutine[Any, Any, None]) -> None:
-    """Await `work` in a task that is cancelled once, as by asyncio itself, and then has `GIVE_UP_SECONDS` to end.
+    """Await `work` in a task that is cancelled only once, as in plain asyncio, and then gets `GIVE_UP_SECONDS` to exit.
 
-    anyio cancels a task on every turn of the loop until it ends. An `asyncio.TaskGroup` that waits for its own tasks
-    would wake each time, and virtual time would stand still.
+    anyio cancels a task again on every loop iteration until it exits. An `asyncio.TaskGroup` that is waiting for its
+    own tasks would wake each time, and virtual time would never advance.
     """
-    if running_loop() is None:  # trio has no such groups
+    if running_loop() is None:  # trio has no `asyncio.TaskGroup`
         await work
         return
     task = asyncio.create_task(work)
@@ -297,18 +307,18 @@ async def _ask(store: Any, operation: Done) -> None:
 
 
 def _encoded(name: str) -> bytes:
-    """The bytes of the value with this name: the name, with `x` written as `^X`, and then the alphabet."""
+    """Return the bytes of the value `name`: the name, with letters such as `x` escaped as `^X`, then `ALPHABET`."""
     return re.sub(rb"[a-z]", lambda letter: b"^" + letter[0].upper(), name.encode()) + ALPHABET
 
 
 def _decoded(value: bytes | bytearray | None) -> str | None:
-    """The name of a value that was read. Bytes that no put has written get a name that no put has."""
+    """Return the name of a value that was read. Corrupt bytes get a name that matches no put."""
     name = _text(value)
     return name if not value or value == _encoded(name or "") else f"{len(value)} corrupt bytes"
 
 
 def _text(value: bytes | bytearray | None) -> str | None:
-    """Stored bytes, with each intact value shown by its name."""
+    """Decode stored bytes for display, showing each intact value by its name."""
     if value is None:
         return None
     short = bytes(value).replace(ALPHABET, b"")
@@ -317,7 +327,7 @@ def _text(value: bytes | bytearray | None) -> str | None:
 
 @contextmanager
 def quiet() -> Iterator[None]:
-    """Translators log each lost connection. Without a handler of the program, Python would print that."""
+    """Suppress the translators' log of lost connections, which Python prints if no handler is configured."""
     nothing = logging.NullHandler()
     logging.getLogger("volgraph").addHandler(nothing)
     try:
@@ -328,7 +338,7 @@ def quiet() -> Iterator[None]:
 
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
-    """Programs that draw random numbers draw the same again."""
+    """Seed the global `random` module for the block, so that programs that use it are reproducible."""
     state = random.getstate()
     random.seed(seed)
     try:

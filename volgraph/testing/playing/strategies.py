@@ -35,12 +35,14 @@ if TYPE_CHECKING:
 COPIES = (2, 3)
 SECONDS = 60.0
 PAUSES = (1.0, 0.0, 0.05, 5.0, 20.0)
-"""Seconds between two lines of a scene. Hypothesis shrinks to the first."""
+"""Seconds between two lines of a scene. Hypothesis shrinks toward the first value."""
 
 
 def scenes(copies: int = 2, clients: int = 2, keys: Sequence[str] = "x") -> SearchStrategy[str]:
-    """The text of a scene with so many disks and clients. `hunt` finds more in less time: these are for properties of
-    your own."""
+    """Generate the text of a scene with `copies` disks and `clients` clients.
+
+    Use this to test your own properties; `hunt` finds more in less time.
+    """
     who, disk = st.sampled_from(CLIENTS[:clients]), st.sampled_from(disks_of(copies))
     event = st.one_of(
         st.tuples(who, st.sampled_from(OPERATIONS), st.sampled_from(keys)),
@@ -57,7 +59,10 @@ def _written(lines: Sequence[tuple[float, tuple[str, ...]]]) -> str:
 
 
 def trees(depth: int = 2) -> SearchStrategy[Tree]:
-    """An afr of two or three, over bricks or (with `depth` above one) over afrs and unifies; or a unify of those."""
+    """Generate an afr with two or three children.
+
+    With `depth` above one, the children may be afrs and unifies as well as bricks, and the top may be a unify.
+    """
     return _shapes(depth).map(_named)
 
 
@@ -78,7 +83,7 @@ def _shapes(depth: int) -> SearchStrategy[Shape]:
 
 
 def _named(shape: Shape) -> Tree:
-    """The tree of a shape. Nodes are numbered as they are made, so that each name is unique."""
+    """Convert a shape to a tree. Nodes are numbered in creation order, so that each name is unique."""
     made = 0
 
     def name(kind: str) -> str:
@@ -110,12 +115,12 @@ def steps() -> SearchStrategy[Step]:
 
 
 def workloads(clients_max: int = 3, steps_max: int = 12) -> SearchStrategy[list[list[Step]]]:
-    """The steps of one to `clients_max` clients."""
+    """Generate the steps of one to `clients_max` clients."""
     return st.lists(st.lists(steps(), max_size=steps_max), min_size=1, max_size=clients_max)
 
 
 def faults(tree: Tree, clients: int = 3, count_max: int = 5) -> SearchStrategy[list[Fault]]:
-    """Faults of clients and of the bricks of a tree. `simulate` mends at the end those that are left."""
+    """Generate faults for the clients and servers of a tree. `simulate` clears any that remain at the end."""
     mirrored = set(tree.mirrored())
 
     def crashing(brick: str) -> SearchStrategy[tuple[str, Keep]]:
@@ -137,7 +142,7 @@ def faults(tree: Tree, clients: int = 3, count_max: int = 5) -> SearchStrategy[l
 
 
 def _fault(when: float, what: Go, crash: tuple[str, Keep], client: int, seconds: float, every: int, code: int) -> Fault:
-    """A fault with the fields that its kind uses. All others keep their defaults."""
+    """Return a fault with only the fields set that its kind uses."""
     brick, keep = crash
     fault = Fault(when, what, brick)
     if what in BETWEEN:

@@ -1,4 +1,4 @@
-"""What happened in a scene, in time: a column for each client and disk. As text, or as a picture."""
+"""Render the timeline of a scene as text or SVG, with a column for each client and disk."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from .stage import Played
 
 TOLD = {"power": "POWER LOST", "dies": "DIES", "full": "FULL", "sick": "SICK", "room": "has room", "well": "is well"}
 LANE, ROW = 150, 24
-"""Pixels from one to the next."""
+"""The spacing of columns and rows, in pixels."""
 
 
 class Row(NamedTuple):
     when: str
     cells: Mapping[str, str]
     runs: frozenset[str]
-    """The disks that run at that time."""
+    """The disks that are running at that time."""
 
 
 def columns(scene: Sequence[Line], played: Played) -> list[str]:
@@ -37,7 +37,7 @@ def rows(scene: Sequence[Line], played: Played) -> list[Row]:
     every = runs = frozenset(played.disks)
     lanes = columns(scene, played)
     found = []
-    # What happens at the same time stands from left to right: which task ran first says nothing.
+    # Simultaneous events are ordered by column, because the order in which their tasks ran is arbitrary.
     for seconds, who, what in sorted(events, key=lambda event: (round(event[0], 3), lanes.index(event[1]))):
         if who == LAST:
             runs = every
@@ -50,7 +50,7 @@ def rows(scene: Sequence[Line], played: Played) -> list[Row]:
 
 
 def table(scene: Sequence[Line], played: Played) -> str:
-    """A disk that runs is a line."""
+    """Return the timeline as a text table. A running disk is drawn as a vertical line."""
     names = columns(scene, played)
     lines = [["seconds", *names]]
     for row in rows(scene, played):

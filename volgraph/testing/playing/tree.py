@@ -23,9 +23,12 @@ BRICK, AFR, UNIFY = "storage/memory", "cluster/afr", "cluster/unify"
 
 @attrs.frozen
 class Tree:
-    """One node. `quorum` is an afr's quorum-type, `strict` its strict-reads, `laggard_timeout` and `replicate` its
-    options of those names; `namespace` a unify's; `make` the class of a translator of your own,
-    `options` what it is made with. A `served` node runs in a server of its own, on a host of the same name."""
+    """One node of a simulated cluster.
+
+    For an afr, `quorum` is the quorum-type option, `strict` is strict-reads, and `laggard_timeout` and `replicate` are
+    the options of those names. `namespace` is a unify's namespace child. For a custom translator, `make` is its class
+    and `options` holds its keyword arguments. A `served` node runs in its own server, on a host of the same name.
+    """
 
     name: str
     type: str = BRICK
@@ -40,25 +43,25 @@ class Tree:
     served: bool = False
 
     def nodes(self) -> Iterator[Tree]:
-        """This node and all nodes below it, children first."""
+        """Yield this node and all nodes below it, children first."""
         for below in (*self.children, *filter(None, (self.namespace,))):
             yield from below.nodes()
         yield self
 
     def servers(self) -> dict[str, Tree]:
-        """The nodes that have a server of their own, by name, children first: the bricks and the served nodes."""
+        """Return the nodes that have their own server (bricks and served nodes) by name, children first."""
         return {each.name: each for each in self.nodes() if each.served or each.type == BRICK}
 
     def server_above(self, name: str) -> str | None:
-        """The name of the server that connects to the server `name`. None if the clients connect to it."""
+        """Return the name of the server that connects to the server `name`, or None if the clients connect to it."""
         return next((above for above, top in self.servers().items() if above != name and name in top.servers()), None)
 
     def bricks(self) -> Iterator[str]:
-        """The names of all bricks, from left to right."""
+        """Yield the names of all bricks, from left to right."""
         return (each.name for each in self.nodes() if each.type == BRICK)
 
     def mirrored(self) -> Iterator[str]:
-        """The names of the bricks that are copies themselves: children of an afr."""
+        """Yield the names of the bricks that are direct children of an afr."""
         for below in (*self.children, *filter(None, (self.namespace,))):
             if below.type != BRICK:
                 yield from below.mirrored()
@@ -67,7 +70,7 @@ class Tree:
 
     @property
     def reads_strictly(self) -> bool:
-        """Has every afr in the tree strict reads?"""
+        """Whether every afr in the tree has strict reads."""
         everything = (*self.children, *filter(None, (self.namespace,)))
         return (self.strict or self.type != AFR) and all(below.reads_strictly for below in everything)
 
@@ -105,17 +108,17 @@ def unify(name: str, *children: Tree, namespace: Tree) -> Tree:
 
 
 def node(make: type[Translator], *children: Tree, name: str = "", **options: Any) -> Tree:
-    """A translator of your own. Its name is that of the class, unless you give it one."""
+    """Return a node for a custom translator. `name` defaults to the class name in lower case."""
     return Tree(name or make.__name__.lower(), make.__name__, children, make=make, options=tuple(options.items()))
 
 
 def served(tree: Tree) -> Tree:
-    """The same node behind a protocol/server, which makes it an inner node of a tiered tree."""
+    """Return the same node behind a protocol/server, which makes it an inner node of a tiered tree."""
     return attrs.evolve(tree, served=tree.type != BRICK)
 
 
 def build(tree: Tree, leaf: Callable[[str], Translator]) -> Translator:
-    """The translators of one process. `leaf` makes the translator for the brick or served node of a name."""
+    """Build the translators of one process. `leaf` creates the translator for a brick or served node by name."""
     if tree.type == BRICK or tree.served:
         return leaf(tree.name)
     children = [build(child, leaf) for child in tree.children]

@@ -1,5 +1,7 @@
-"""The plan of a simulation as data: the steps of its clients, and the faults. It can be drawn from a seed, printed, and
-run again."""
+"""The plan of a simulation as data: the clients' steps and the faults.
+
+A plan can be generated from a seed, printed and replayed.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ from .tree import Tree
 
 BLOCK_BYTES = 16
 BLOCKS = 3
-"""Blocks per file. A write replaces one block whole, with a value that no other write has."""
+"""Blocks per file. Each write replaces one whole block with a unique value."""
 NAMES = (b"x", b"y", b"z")
 
 
@@ -29,12 +31,12 @@ class Do(Enum):
     UNLINK = "unlink"
     RENAME = "rename"
     SYNC = "sync"
-    """fsync of a file, then of the directory that it is in."""
+    """fsync of a file, followed by fsync of its directory."""
 
 
 @attrs.frozen
 class Step:
-    """One thing that a client does, after a pause in seconds. `block` is for reads and writes, `target` for renames."""
+    """One client operation, preceded by `pause` seconds. `block` is for reads and writes, `target` for renames."""
 
     pause: float
     do: Do
@@ -49,14 +51,14 @@ class Step:
 
 
 Workload = Sequence[Sequence[Step]]
-"""For each client its steps, in order."""
+"""The steps of each client, in order."""
 
 
 class Go(Enum):
-    """The kinds of faults. `CLIENT_KILL` concerns a client, and all others a server: a brick or a served node.
+    """The kinds of fault. `CLIENT_KILL` affects a client; all others affect a server (a brick or a served node).
 
-    Faults `BETWEEN` hosts concern the link from a server to the server above it or, if there is none, to a client.
-    Faults `OF_DISKS` have no effect on a served node.
+    The faults in `BETWEEN` affect the link from a server to the server above it or, if there is none, to a client. The
+    faults in `OF_DISKS` have no effect on a served node.
     """
 
     CUT = "cut"
@@ -83,9 +85,11 @@ class Go(Enum):
 class Fault:
     """A fault at the virtual time `when`, in seconds.
 
-    `keep` tells which unsynced changes a killed brick keeps: less than all if the power went too. Of a sick disk every
-    `every`-th call fails with the errno `code`; with 0, writes are short. `seconds` is the skew of a brick's wall
-    clock, how long a killed client stays offline, or the length of a delay. `brick` may also name a served node."""
+    `keep` says which unsynced changes a killed brick keeps; anything less than "all" simulates a power loss. With
+    `SICK`, every `every`-th call to the disk fails with errno `code`, or writes are short if `code` is 0. `seconds` is
+    the skew of a brick's wall clock, how long a killed client stays offline, or the length of a delay. `brick` may also
+    name a served node.
+    """
 
     when: float
     what: Go
@@ -120,7 +124,7 @@ BETWEEN = frozenset((Go.CUT, Go.PARTITION, Go.BLACK_HOLE, Go.MEND, Go.LATENCY, G
 OF_DISKS = frozenset((Go.FULL, Go.ROOM, Go.SICK, Go.CURED))
 DELAYS = frozenset((Go.LATENCY, Go.LATE_REPLIES, Go.FREEZE))
 LATENCIES = (0.0, 0.001, 0.005, 0.03)
-"""Seconds in one direction, from a rack to a distant site."""
+"""One-way latencies in seconds, ranging from the same rack to a distant site."""
 UNDONE_BY = {Go.PARTITION: Go.MEND, Go.KILL: Go.RESTART, Go.FULL: Go.ROOM, Go.SICK: Go.CURED}
 BREAKING = (Go.CUT, Go.PARTITION, Go.BLACK_HOLE, Go.KILL, Go.KILL, Go.FULL, Go.SICK, Go.SKEW, Go.CLIENT_KILL)
 CRASHES: tuple[Keep, ...] = get_args(Keep)
@@ -129,7 +133,7 @@ LIKELY = (Do.WRITE,) * 6 + (Do.READ,) * 6 + (Do.CREATE,) * 4 + (Do.SYNC,) * 2 + 
 
 
 def draw_workload(seed: int, clients: int = 2, steps: int = 20, pause: float = 3.0) -> list[list[Step]]:
-    """Each client makes a file and then `steps` steps, with `pause` seconds between them on average."""
+    """Return a random workload. Each client creates a file and runs `steps` steps, about `pause` seconds apart."""
     rng = random.Random(f"{seed}/workload")
     return [
         [Step(0.0, Do.CREATE, NAMES[number % len(NAMES)]), *(draw_step(rng, pause) for _ in range(steps))]
@@ -144,8 +148,11 @@ def draw_step(rng: random.Random, pause: float) -> Step:
 
 
 def draw_faults(seed: int, tree: Tree, clients: int = 2, count: int = 6, seconds: float = 60.0) -> list[Fault]:
-    """Faults over `seconds` of virtual time. A fault that needs mending is mended before the next fault begins. Only
-    bricks with a copy lose their power: on others the unsynced changes would simply be lost."""
+    """Return random faults spread over about `seconds` of virtual time.
+
+    A fault that needs to be undone is undone before the next one begins. Only mirrored bricks lose power, because on
+    any other brick the unsynced changes would simply be lost.
+    """
     rng = random.Random(f"{seed}/faults")
     servers, bricks, mirrored = sorted(tree.servers()), set(tree.bricks()), set(tree.mirrored())
     found: list[Fault] = []
@@ -166,7 +173,7 @@ def draw_faults(seed: int, tree: Tree, clients: int = 2, count: int = 6, seconds
 
 
 def draw_delays(seed: int, tree: Tree, clients: int = 2, count: int = 4, seconds: float = 60.0) -> list[Fault]:
-    """A latency for every link, and `count` frozen servers or late replies of 0.5 to 5 seconds each.
+    """Return a latency for every link, and `count` server freezes or reply delays of 0.5 to 5 seconds each.
 
     Add the result to that of `draw_faults`, or use it alone.
     """

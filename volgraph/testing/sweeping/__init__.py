@@ -1,1 +1,1 @@
-"""One replicated change under every schedule of faults."""
+"""Fault sweeps: run one replicated change under every fault schedule."""

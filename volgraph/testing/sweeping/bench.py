@@ -1,4 +1,4 @@
-"""The bench of a sweep: memory bricks, and replicators that come and go over them as clients do."""
+"""The test harness for a sweep: in-memory bricks, and replicators that are opened and closed over them as clients."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from .rewind import Rewind
 from .without_bytes import as_if_whole
 
 Replicate = Callable[[Sequence[Translator]], Translator]
-"""Makes the replicator under test over the given children."""
+"""A factory that creates the replicator under test over the given children."""
 HEAL_SECONDS = 60.0
-"""A healer may sleep so long in all."""
+"""The total time for which a healer may sleep."""
 
 
 class Bench:
-    """Some bricks, and a client that is prepared for the change. Every trial begins in this same state."""
+    """A set of bricks and a client that is ready to make the change. Every trial starts from this same state."""
 
     def __init__(self, replicate: Replicate, operation: Operation, copies: int, quorum: Quorum) -> None:
         self._replicate = replicate
@@ -49,22 +49,26 @@ class Bench:
         self._prepared = Rewind(self._graph, self._fd, self._stores)
         self._changed: tuple[Rewind, Trial] | None = None
         self._found: dict[object, tuple[Sequence[Value], Sequence[Image], Sequence[Marks]]] = {}
-        """By fingerprint of the bricks, what is on them: most trials end like an earlier one."""
+        """A cache of brick contents by fingerprint, since most trials end in the same state as an earlier one."""
         self._read: dict[object, Value | OSError] = {}
-        """What a new client reads, by the children that it reaches and the fingerprint of the bricks."""
+        """A cache of what a new client reads, keyed by the children it can reach and the bricks' fingerprint."""
         self._meant: dict[Value, Value] = {}
-        """By what a brick holds, what a client reads. Empty where the two are the same."""
+        """Maps what a brick stores to what a client reads. Empty if the two are the same."""
         self._begin()
 
     def learn_what_is_stored(self) -> bool:
-        """A cipher stores other bytes than its callers read. A change without faults tells which of them stand for the
-        values before and after. False if it does not: they differ from brick to brick, or from change to change."""
+        """Learn how the values before and after the change are represented on the bricks.
+
+        A translator such as a cipher stores different bytes than its callers read. Running the change without faults
+        reveals the mapping. Return False if it cannot be determined, for example because the stored bytes differ
+        between bricks or between runs.
+        """
         operation = self._operation
         after = self._held_without_faults()
         others = [(child,) for child, held in enumerate(self.trial.held) if held != operation.after]
         self.read(others if operation.after in after else [self.everyone])
         if all(seen != operation.after for _, seen in self.trial.readings[1:]):
-            return True  # a brick that holds something else has missed the change: the invariants tell
+            return True  # a brick that holds anything else missed the change, which the invariants will report
         after |= self._held_without_faults()
         self._prepared.back()
         before = set(self._held(self._graph))
@@ -79,21 +83,21 @@ class Bench:
         return set(self.trial.held)
 
     def _held(self, graph: Graph) -> list[Value]:
-        """What each brick holds of the change."""
+        """Return the value that each brick holds for the changed object."""
         stored = (by_hand(self._operation.look(brick)) for brick in graph.find(Memory))
         return [self._meant.get(each, each) for each in stored]
 
     def _begin(self) -> None:
         self.trial = self._operation.trial(self.names, self._quorum, self._below)
         self.early: Trial | None = None
-        """The same trial while an answer is still owed; None if none is."""
+        """A snapshot of the trial from while a late reply was outstanding, or None if there was none."""
 
     def change(self, decide: Decide, readers: Collection[Sequence[int]] = ()) -> None:
-        """A new trial: the change under faults, and what its client reads after them.
+        """Start a new trial: make the change under faults, and then read through the same client.
 
-        The replicator may answer before all its work is done. The rest of the work is under faults too, unless the
-        client dies. If an answer is still owed then, new clients read before it comes. After an ack these are
-        `readers`, which must see the change.
+        The replicator may reply before it has finished all its work. The remaining work is also subject to faults,
+        unless the client dies. If a late reply is still outstanding after that, new clients read before it arrives. For
+        an acknowledged change these are `readers`, all of which must see the change.
         """
         self._prepared.back()
         self._begin()
@@ -112,8 +116,10 @@ class Bench:
         close_by_hand(graph)
 
     def changed(self, decide: Decide) -> None:
-        """A new trial that begins with the bricks as a change under these faults leaves them. The faults are the same
-        in every trial, so the change is made once."""
+        """Start a new trial from the state in which a change under these faults leaves the bricks.
+
+        The faults are the same in every trial, so the change is made only once.
+        """
         if self._changed is None:
             self.change(decide)
             self._healer = open_by_hand(self._client(self.everyone))
@@ -123,7 +129,7 @@ class Bench:
         self.trial = copy.copy(trial)
 
     def _while_owing(self, graph: Graph, readers: Collection[Sequence[int]]) -> None:
-        """Record what all clients see before the late answers come. Then let them come."""
+        """Record what all clients see before the late replies arrive, and then deliver the replies."""
         children = graph.find(Fated)
         for child in children:
             child.decide = lambda moment: OK
@@ -138,7 +144,7 @@ class Bench:
             child.catch_up(heard=False)
 
     def read(self, readers: Collection[Sequence[int]]) -> None:
-        """What new clients read, each of which reaches only some of the children."""
+        """Record what new clients read. Each item of `readers` lists the children that one client can reach."""
         for reached in readers:
             asked = (tuple(reached), self.trial.left_behind)
             if asked not in self._read:
@@ -148,7 +154,7 @@ class Bench:
             self.trial.readings = [*self.trial.readings, (who, self._read[asked])]
 
     def disturbed_heal(self, decide: Decide) -> None:
-        """After `changed`: a new client heals under faults, and then reads."""
+        """Heal under faults with a new client, and then read through it. Call `changed` first."""
         with self._faults(self._healer, decide):
             error = _healed(self._healer)
         self._observe(self._healer)
@@ -158,7 +164,7 @@ class Bench:
         close_by_hand(self._healer)
 
     def heal(self) -> None:
-        """A new client heals without faults."""
+        """Heal without faults, with a new client."""
         trial = self.trial
         with opened_by_hand(self._client(self.everyone)) as graph:
             trial.heal_error = _healed(graph)
@@ -166,7 +172,7 @@ class Bench:
             trial.healed_images, trial.healed_marks = self._on_disks()
 
     def _client(self, reached: Collection[int]) -> Translator:
-        """A new replicator that reaches only these children."""
+        """Return a new replicator that can reach only the given children."""
         children = []
         for number, name in enumerate(self.names):
             disk = Memory(f"{name}-disk", store=self._stores[number])
@@ -174,12 +180,12 @@ class Bench:
         top = made_by(self._replicate, children)
         for node in children_first(top):
             if isinstance(node, Afr):
-                node.self_heal_daemon = False  # it would need a loop; the sweep heals when it has seen what is left
+                node.self_heal_daemon = False  # it needs a loop; the sweep heals after inspecting the bricks
         return top
 
     @contextmanager
     def _faults(self, graph: Graph, decide: Decide) -> Iterator[None]:
-        """Faults within the block. After it the children have released the locks of broken connections."""
+        """Inject faults within the block. On exit, the children release the locks of broken connections."""
         children = graph.find(Fated)
         for child in children:
             child.watch(decide)
@@ -211,7 +217,7 @@ class Bench:
 
 
 def _fingerprint(store: MemoryStore) -> object:
-    """All that is in a store except for times and open fds. Stores with equal fingerprints answer alike."""
+    """Return a store's state, except for timestamps and open fds. Stores with equal fingerprints reply alike."""
     objects = [
         (
             *(gfid, inode.st.st_mode, inode.st.st_nlink, inode.st.st_uid, inode.st.st_gid, inode.target),
@@ -234,18 +240,21 @@ def _catch_up(children: Sequence[Fated]) -> None:
 
 
 def _healed(graph: Graph) -> str:
-    """Why a heal did not end clean, or "". A healer yields to other tasks, so it needs a loop. Each heal gets a new
-    one, so that the order of tasks is always the same."""
+    """Run a heal, and return why it did not finish cleanly, or "" if it did.
+
+    A healer yields to other tasks, so it needs an event loop. Each heal gets a new one, so that the task order is
+    deterministic.
+    """
     assert isinstance(graph.seams.clock, HandClock)
     graph.seams.clock.pass_by(HEAL_SECONDS)
-    with closing(SimLoop(random.Random(0))) as loop:  # `asyncio.Runner` takes as long as many a heal
+    with closing(SimLoop(random.Random(0))) as loop:  # `asyncio.Runner` would cost as much as a typical heal
         healed = loop.run_until_complete(_heal(graph))
         assert not asyncio.all_tasks(loop), "a heal has left tasks behind"
         return healed
 
 
 async def _heal(graph: Graph) -> str:
-    """Heal the lowest replicators first: their copies must be equal before a replicator above compares them."""
+    """Heal bottom-up, because a replicator's replicas must be equal before the one above it compares them."""
     for node in graph.nodes:
         heal: Callable[[], Awaitable[HealReport]] | None = getattr(node, "heal", None)
         if heal is None:

@@ -1,5 +1,7 @@
-"""Drives a graph without an event loop. If its leaves answer at once, a fop is then one plain call, so that thousands
-of schedules take seconds. No other module steps coroutines by hand.
+"""Drive a graph synchronously, without an event loop.
+
+If the leaves reply immediately, a fop is a plain function call, so thousands of schedules run in seconds. No other
+module of the kit steps coroutines manually.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from ..time.transcript import where
 R = TypeVar("R")
 
 REST_SECONDS = 10.0
-"""Longer than the delay with which a replicator ends a change, by default."""
+"""Longer than a replicator's default post-op delay."""
 
 
 NO_LOOP = (
@@ -29,11 +31,11 @@ NO_LOOP = (
 
 
 class Suspended(Exception):
-    """A coroutine that was stepped by hand waited."""
+    """A manually stepped coroutine tried to suspend."""
 
 
 def by_hand(work: Coroutine[Any, Any, R]) -> R:
-    """Run a coroutine that never waits to its end."""
+    """Run a coroutine to completion and return its result. Raise `Suspended` if it suspends."""
     try:
         work.send(None)
     except StopIteration as stop:
@@ -49,13 +51,16 @@ def by_hand(work: Coroutine[Any, Any, R]) -> R:
 
 
 async def answer(fop: Any) -> Any:
-    """Any answer as a coroutine, for `by_hand(answer(brick.lookup(call, loc)))`."""
+    """Wrap any awaitable in a coroutine, as in `by_hand(answer(brick.lookup(call, loc)))`."""
     return await fop
 
 
 class HandClock(SimClock):
-    """Each look at the clock is a microsecond after the last one. A wait with a time limit ends at once, with or
-    without the news. Before a wait without a limit, `let_answers_come` is called."""
+    """A clock for a graph without an event loop. Each reading is one microsecond after the previous one.
+
+    A wait with a timeout returns immediately, whether or not its future has settled. A wait without a timeout first
+    calls `let_answers_come`.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -69,7 +74,7 @@ class HandClock(SimClock):
         return self._slept + self._looks / 1e6
 
     def pass_by(self, seconds: float) -> None:
-        """Sleeps that end within so many seconds end at once. Longer ones never end."""
+        """Let sleeps that would end within the next `seconds` return immediately. Longer ones never return."""
         self._until = self.monotonic() + seconds
 
     async def sleep(self, seconds: float) -> None:
@@ -91,7 +96,7 @@ def _never() -> Generator[None, None, None]:
 
 
 class HandTasks(Tasks):
-    """Runs work to its end when it is started. Daemons, which do delayed work, run while the graph rests."""
+    """Runs each task to completion as soon as it is started. Daemons, which do delayed work, run in `rest_by_hand`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -114,7 +119,7 @@ class HandTasks(Tasks):
         self._waiting.append(work)
 
     def run_daemons(self) -> None:
-        """Run each to its end, or until it sleeps for too long: there it is closed."""
+        """Run each daemon until it finishes or sleeps for too long, in which case it is closed."""
         while self._waiting:
             with suppress(Suspended):
                 by_hand(self._waiting.pop(0))
@@ -126,7 +131,7 @@ class HandTasks(Tasks):
 
 
 def open_by_hand(top: Translator, seams: Seams | None = None) -> Graph:
-    """A started graph without a loop."""
+    """Start a graph without an event loop, and return it."""
     seams = seams or simulated(0)
     seams.clock = HandClock()
     graph = Graph(top, seams)
@@ -139,7 +144,7 @@ def open_by_hand(top: Translator, seams: Seams | None = None) -> Graph:
 
 
 def rest_by_hand(graph: Graph, seconds: float = REST_SECONDS) -> None:
-    """Let time pass without a fop, so that delayed work is done."""
+    """Advance the clock while the graph is idle, so that delayed work runs."""
     assert isinstance(graph.seams.clock, HandClock)
     assert isinstance(graph.tasks, HandTasks)
     graph.seams.clock.pass_by(seconds)
@@ -147,7 +152,7 @@ def rest_by_hand(graph: Graph, seconds: float = REST_SECONDS) -> None:
 
 
 def close_by_hand(graph: Graph) -> None:
-    """End the graph's nodes as if their process was killed: delayed work is not done."""
+    """Stop the graph's nodes as if their process had been killed: delayed work is dropped."""
     assert isinstance(graph.tasks, HandTasks)
     graph.tasks.end_daemons()
     for node in reversed(graph.nodes):

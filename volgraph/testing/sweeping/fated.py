@@ -1,9 +1,10 @@
-"""Puts planned faults between a translator and its child.
+"""Inject planned faults between a translator and its child.
 
     child = Fated("a", [Memory("a-disk")], fates={Where(Phase.OP): REQUEST_LOST, Where("writev", 3): short(1)})
 
-`Where` names a fop by its phase in a replicated change or by the fop's name, and by its ordinal there. If the child
-answers at once, so does `Fated` (a `ReadyReply` stays a `ReadyReply`): so a change can be swept without a loop.
+`Where` selects a fop by its phase in a replicated change or by its name, and by its ordinal among those. If the child
+replies synchronously, so does `Fated` (a `ReadyReply` stays a `ReadyReply`), so a change can be swept without an event
+loop.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ P = ParamSpec("P")
 
 
 class Phase(Enum):
-    """The steps of a replicated change, as one child sees them."""
+    """The phases of a replicated change, as seen by one child."""
 
     LOCK = "lock"
     PRE_OP = "pre-op"
@@ -52,7 +53,7 @@ class Phase(Enum):
     UNLOCK = "unlock"
     OUTSIDE = "outside"
 
-    __hash__ = object.__hash__  # Enum's own is a slow one, and every fop of a sweep is counted by its phase
+    __hash__ = object.__hash__  # Enum's hash is slow, and a sweep counts every fop by its phase
 
 
 class FateKind(Enum):
@@ -67,15 +68,17 @@ class FateKind(Enum):
 
 @attrs.frozen(repr=False)
 class Fate:
-    """What happens to one fop. `code` is the errno of a refusal, `missing` the number of bytes that a short write
-    leaves out."""
+    """What happens to one fop.
+
+    `code` is the errno of an injected failure, and `missing` is the number of bytes that a short write omits.
+    """
 
     kind: FateKind
     code: int = 0
     missing: int = 0
 
     def __repr__(self) -> str:
-        """As one writes it in Python, so that a printed schedule can be played again."""
+        """Return Python source for this fate, so that a printed schedule can be replayed."""
         name = f"errno.{errno.errorcode[self.code]}" if self.code in errno.errorcode else str(self.code)
         if self.kind is FateKind.ERROR:
             return f"failing({name})"
@@ -93,35 +96,35 @@ class Fate:
 
 OK: Final = Fate(FateKind.OK)
 REQUEST_LOST: Final = Fate(FateKind.REQUEST_LOST)
-"""The fop never reaches the child; the caller hears ENOTCONN, and the child gives the caller's locks back."""
+"""The fop never reaches the child. The caller gets ENOTCONN, and the child releases the caller's locks."""
 REPLY_LOST: Final = Fate(FateKind.REPLY_LOST)
-"""The child acts, and the caller hears ENOTCONN; its locks are given back too."""
+"""The child executes the fop, but the caller gets ENOTCONN. The caller's locks are released here as well."""
 
 
 REPLY_LATE: Final = Fate(FateKind.REPLY_LATE)
-"""The child acts, and its answer comes when the test lets it `catch_up`."""
+"""The child executes the fop, but the reply is held until the test calls `catch_up`."""
 LATE: Final = Fate(FateKind.LATE)
-"""The child neither acts nor answers before the test lets it `catch_up`."""
+"""The child neither executes the fop nor replies until the test calls `catch_up`."""
 
 
 def failing(code: int) -> Fate:
-    """The child refuses with an errno, and does nothing. The connection stays."""
+    """Return a fate in which the fop fails with errno `code` and has no effect. The connection stays up."""
     return Fate(FateKind.ERROR, code)
 
 
 def failing_late(code: int) -> Fate:
-    """As `failing`, but the refusal comes when the test lets the child `catch_up`."""
+    """Like `failing`, but the error is held until the test calls `catch_up`."""
     return Fate(FateKind.LATE, code)
 
 
 def short(missing: int = 1) -> Fate:
-    """A writev writes that many bytes less than asked, and says so. Any other fop is left alone."""
+    """Return a fate in which a writev is short by `missing` bytes, and reports that. Other fops are unaffected."""
     return Fate(FateKind.SHORT, missing=missing)
 
 
 @attrs.frozen
 class Where:
-    """The `ordinal`-th fop (from 0) of a phase, or of that name; `*` is any fop."""
+    """Selects the fop at index `ordinal` (from 0) among those of one phase or name. The name `*` matches any fop."""
 
     what: Phase | str
     ordinal: int = 0
@@ -129,7 +132,7 @@ class Where:
 
 @attrs.define
 class Moment:
-    """The record of one fop: its phase and its ordinal there, its fate, and the caller's answer."""
+    """The record of one fop: its phase, its ordinal in that phase, its fate, and the result that the caller saw."""
 
     child: str
     phase: Phase
@@ -137,14 +140,14 @@ class Moment:
     fop: str
     owner: bytes
     tells: bool = False
-    """Does it record that a copy missed a change?"""
+    """Whether this is a post-op that blames a replica for missing a change."""
     fate: Fate = OK
     error: OSError | None = None
     answered: bool = False
     owing: bool = False
-    """Did the child owe a late answer when this fop came?"""
+    """Whether the child had a late reply outstanding when this fop arrived."""
     serial: int = attrs.field(factory=itertools.count().__next__)
-    """Orders the moments of several children."""
+    """A sequence number that orders the records of different children."""
 
     @property
     def succeeded(self) -> bool:
@@ -167,29 +170,31 @@ class Fated(Translator):
     decide: Decide | None = None
     reachable: bool = attrs.field(default=True, kw_only=True)
     moments: list[Moment] = attrs.field(factory=list, init=False, repr=False)
-    """All fops since `watch`, as long as `decide` is set."""
+    """All fops since `watch`. They are recorded only while `decide` is set."""
     _passed: dict[Phase | str, int] = attrs.field(factory=dict, init=False, repr=False)
     _operating: set[bytes] = attrs.field(factory=set, init=False, repr=False)
     _clients: set[str] = attrs.field(factory=set, init=False, repr=False)
     _owed: list[tuple[Moment, Callable[[], Any], ReplyFuture[Any]]] = attrs.field(factory=list, init=False, repr=False)
-    """Late answers: the fop, the function that gives the answer, and the future on which the caller waits."""
+    """Outstanding late replies: the fop, a function that produces the reply, and the future that the caller awaits."""
 
     def watch(self, decide: Decide | None = None) -> None:
-        """From now on ask `decide` (with None, `fates`), and count ordinals anew."""
+        """Take fates from `decide` from now on (from `fates` if it is None), and reset `moments` and the ordinals."""
         self.decide = decide
         self.moments = []
         self._passed.clear()
 
     def go_down(self, reason: str = "taken down by the test") -> None:
-        """End the connection to the child, and tell the parents. The child releases the locks of all clients."""
+        """Disconnect the child and notify the parents. The child releases the locks of all clients."""
         note(f"{self.name} goes down")
         self.reachable = False
         self.lose_locks()
         self.rise(ChildDown(self, reason))
 
     def lose_locks(self) -> None:
-        """Break the connection to the child: it releases the locks of all clients that came over it, and late answers
-        are lost."""
+        """Break the connection to the child.
+
+        The child releases the locks of all clients that used the connection, and outstanding late replies are lost.
+        """
         for client in sorted(self._clients):
             self.child.disconnect(client)
         owed, self._owed = self._owed, []
@@ -198,11 +203,11 @@ class Fated(Translator):
 
     @property
     def owing(self) -> bool:
-        """Does the child owe a late answer?"""
+        """Whether the child has a late reply outstanding."""
         return bool(self._owed)
 
     def catch_up(self, heard: bool = True) -> None:
-        """Do the late work and answer it, in order. `heard`: does the caller still wait for the answers?"""
+        """Execute and reply to the delayed fops, in order. `heard` says whether the caller is still waiting."""
         owed, self._owed = self._owed, []
         for moment, act, coming in owed:
             note(f"{moment} comes")
@@ -275,7 +280,7 @@ class Fated(Translator):
         return self._owed[-1][2]
 
     async def _later(self, moment: Moment, answer: Awaitable[R]) -> R:
-        """The rest of `relay` for a child that does not answer at once."""
+        """Finish `relay` for a child that replies asynchronously."""
         lost = moment.fate.kind is FateKind.REPLY_LOST
         try:
             value = await answer
@@ -306,8 +311,10 @@ class Fated(Translator):
         return ordinal
 
     def _phase(self, fop: str, call: Call, args: tuple[Any, ...]) -> Phase:
-        """The phase of a fop. Each change has a lock owner of its own, which tells its fops from those of other changes
-        at the same time."""
+        """Return the phase of a fop.
+
+        Each change has its own lock owner, which distinguishes its fops from those of concurrent changes.
+        """
         owner = call.lk_owner
         kind = FOPS[fop]
         if kind is FopKind.LOCK and fop != "lk":
@@ -337,7 +344,7 @@ class Fated(Translator):
 
 
 def _done(act: Callable[[], Any]) -> Callable[[], Any]:
-    """Act now. The function returned gives the answer later."""
+    """Call `act` now, and return a function that delivers its result or error later."""
     try:
         answer = act()
     except OSError as error:
@@ -357,7 +364,7 @@ def _raising(error: OSError) -> Callable[[], Any]:
 
 
 def _hand_on(answer: Any, to: ReplyFuture[Any]) -> None:
-    """Settle `to` with an answer, now or when it comes."""
+    """Settle `to` with the outcome of `answer`, now or when it arrives."""
     if isinstance(answer, ReadyReply):
         to.resolve(answer.value)
         return
@@ -376,18 +383,18 @@ def _shortened(missing: int, call: Call, fd: Fd, data: Buffer, *rest: Any) -> tu
 
 
 def _is_about_copies(args: tuple[Any, ...]) -> bool:
-    """Does this record which copies there are, or a milestone of one? Such a record is no part of a change."""
+    """Return whether the fop only stores replica identities or generation numbers, which is not part of a change."""
     keys = next(argument for argument in args if isinstance(argument, Mapping))
     return all(key.endswith(NO_COUNTERS) for key in keys)
 
 
 def _counts_changes(args: tuple[Any, ...]) -> bool:
-    """Is this xattrop the changelog's? Of any other key it is a change itself."""
+    """Return whether this xattrop updates the changelog. An xattrop on any other key is a change in its own right."""
     return any(key.startswith("trusted.afr.") for key in args[-1])
 
 
 def _tells(args: tuple[Any, ...]) -> bool:
-    """Does this xattrop add blame for other copies?"""
+    """Return whether this xattrop adds blame against other replicas."""
     return any(_adds(value) for key, value in args[-1].items() if not key.endswith("dirty"))
 
 
@@ -396,7 +403,7 @@ def _adds(counters: bytes) -> bool:
 
 
 def _unlocks(args: tuple[Any, ...]) -> bool:
-    """Does this lock fop release a lock?"""
+    """Return whether this lock fop releases a lock."""
     return any(
         (isinstance(each, Flock) and each.type == LockType.UNLOCK)
         or (isinstance(each, EntryLockCommand) and each is EntryLockCommand.UNLOCK)

@@ -1,7 +1,7 @@
-"""The invariants of one replicated change under faults, each as a function.
+"""The invariants of one replicated change under faults.
 
-Each takes a `Trial`, which is the record of one change, and yields a sentence for everything that is wrong with it.
-Reports name an invariant by its id; `meanings` says what each id stands for.
+Each is a function that takes a `Trial`, the record of one change, and yields a message for every violation. Reports
+refer to an invariant by its id, which `MEANINGS` explains.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from .fated import Fate, Moment, Phase
 Image: TypeAlias = Mapping[str, Item]
 Marks: TypeAlias = Mapping[Gfid, Mapping[str, tuple[int, ...]]]
 Value: TypeAlias = bytes | None
-"""What a reader sees of the change: the contents of the file, or the gfid at the name; None if there is none."""
+"""What a reader sees of the change: the file's contents or the gfid at the name, or None if it does not exist."""
 Quorum: TypeAlias = Callable[[Collection[int]], bool]
-"""Is this a quorum, given the indices of the children that are there?"""
+"""A predicate that says whether the children with the given indices form a quorum."""
 
 INCOMPLETE = ".volgraph-incomplete"
-"""How the key ends under which a copy says itself that it lacks bytes."""
+"""The suffix of the xattr key with which a replica marks its own data as incomplete."""
 
 
 def any_child(present: Collection[int]) -> bool:
@@ -35,7 +35,7 @@ def any_child(present: Collection[int]) -> bool:
 
 @attrs.frozen
 class Majority:
-    """More than half of `children`; with an even number, exactly half if it includes the first."""
+    """A quorum of more than half of `children`, or exactly half if that includes the first child."""
 
     children: int
 
@@ -44,56 +44,58 @@ class Majority:
 
 
 def intersecting(quorum: Quorum, children: int) -> bool:
-    """Do any two quorums share a child? Only then does a reader of one quorum always see a write to another."""
+    """Return whether all quorums overlap. Only then does a read from one quorum always see a write to another."""
     groups = [set(group) for group in quorums(quorum, children)]
     return all(one & other for one in groups for other in groups)
 
 
 def quorums(quorum: Quorum, children: int) -> list[tuple[int, ...]]:
-    """Every group of children that is a quorum, the smallest first."""
+    """Return every group of children that is a quorum, smallest first."""
     return [group for size in range(1, children + 1) for group in combinations(range(children), size) if quorum(group)]
 
 
 @attrs.define
 class Trial:
-    """The record of one change under one schedule of fates. Lists are by index of the child."""
+    """The record of one change under one fault schedule. Per-child sequences are indexed by child."""
 
     children: Sequence[str]
     quorum: Quorum
     before: Value
     after: Value
     between: Sequence[Value] = ()
-    """Further values that may be there after a failure: of a change in several steps, some may have happened."""
+    """Intermediate values that are also allowed after a failure, since a multi-step change may be partly applied."""
     refusal: int = 0
-    """The errno with which the change must be refused; 0 if it must succeed."""
+    """The errno with which the change must fail, or 0 if it must succeed."""
     below: Mapping[str, Collection[int]] = attrs.field(factory=dict)
-    """By node, the children below it. Where a replicator stands over other replicators, a copy has several."""
+    """Maps each node's name to the children below it. With nested replicators, one replica spans several."""
     moments: Sequence[Moment] = ()
     """The fops between the replicator and its children during the change."""
     error: OSError | None = None
-    """The caller's answer; None is success."""
+    """The error that the caller got, or None on success."""
     held: Sequence[Value] = ()
-    """What each child holds of the change."""
+    """The value that each child holds for the changed object."""
     images: Sequence[Image] = ()
     marks: Sequence[Marks] = ()
     owing: frozenset[int] = frozenset()
-    """The children that owed an answer when this was recorded."""
+    """The children that had a late reply outstanding when this was recorded."""
     left_behind: object = None
-    """All that is on the bricks, to be compared: where it is equal, a new client reads the same."""
+    """A fingerprint of the bricks. A new client reads the same from bricks with equal fingerprints."""
     readings: Sequence[tuple[str, Value | OSError]] = ()
-    """(client, what it read) after the faults: first the client of the change, then new clients, each of which reaches
-    a quorum of the children."""
+    """The reads after the faults, as (client, result).
+
+    The client that made the change comes first, followed by new clients, each of which can reach a quorum.
+    """
     false_report: str = ""
-    """What a heal under faults has wrongly reported, or ""."""
+    """What a heal under faults reported incorrectly, or ""."""
     heal_error: str = ""
-    """Why the heal did not end clean, or "". Without healed images there was no heal."""
+    """Why the heal did not finish cleanly, or "". If `healed_images` is empty, no heal was run."""
     healed_value: Value | OSError = None
     healed_images: Sequence[Image] = ()
     healed_marks: Sequence[Marks] = ()
 
     @property
     def acked(self) -> bool:
-        """Did the caller get the answer that it had to get?"""
+        """Whether the caller got the expected result: success, or the errno in `refusal`."""
         return (self.error.errno if self.error else 0) == self.refusal
 
     @property
@@ -102,7 +104,7 @@ class Trial:
         return (self.after,) if self.acked else (self.before, *self.between, self.after)
 
     def ends_like(self, other: Trial) -> None:
-        """Take over what new clients and a healer found in another trial that left the bricks in the same state."""
+        """Reuse the new clients' reads and the heal results of a trial that left the bricks in the same state."""
         self.readings = [*self.readings, *other.readings[1:]]
         self.heal_error, self.healed_value = other.heal_error, other.healed_value
         self.healed_images, self.healed_marks = other.healed_images, other.healed_marks
@@ -113,7 +115,7 @@ class Trial:
 
     @property
     def blame(self) -> dict[int, set[int]]:
-        """By child, the children that it blames."""
+        """Maps each child to the children that it blames."""
         keys = {f"trusted.afr.{name}": number for number, name in enumerate(self.children)}
         return {
             number: {keys[key] for counters in marks.values() for key in counters if key in keys}
@@ -129,7 +131,7 @@ class Trial:
 
     @property
     def torn(self) -> bool:
-        """Is there a good copy for each kind of change, but none for all kinds? Then no read succeeds before a heal."""
+        """Whether each kind of change has a good replica, but none is good for all. Reads then fail until a heal."""
         keys = {f"trusted.afr.{name}": bricks for name, bricks in self.below.items()}
         bad: list[set[int]] = [set(), set(), set()]
         for child, marks in enumerate(self.marks):
@@ -145,10 +147,11 @@ Check: TypeAlias = Callable[[Trial], Iterator[str]]
 
 
 def acked_is_kept(trial: Trial) -> Iterator[str]:
-    """I01: an acked change is on a copy that no unblamed copy blames, and it can be read.
+    """I01: an acknowledged change is readable, and is on a replica that no unblamed replica blames.
 
-    It may be unreadable if the copies are torn, or if each child that has the change is blamed or still owes an answer.
-    A change that must be refused is never acked."""
+    It may be unreadable if the replicas are `torn`, or if every child that has the change is blamed or has a late reply
+    outstanding. A change that must fail never succeeds.
+    """
     if trial.refusal and trial.error is None:
         yield "what had to be refused was acked"
     if not trial.acked:
@@ -171,15 +174,17 @@ def _instead_of(found: object, expected: object) -> str:
 
 
 def reads_are_current(trial: Trial) -> Iterator[str]:
-    """I02: a read after an ack gives the acked value, or an error; after a failure it gives the old value or the
-    new."""
+    """I02: a read after an ack returns the acknowledged value or an error.
+
+    After a failed change it may return the old value, the new one or an intermediate one.
+    """
     for who, seen in trial.readings:
         if not isinstance(seen, OSError) and seen not in trial.possible:
             yield f"{who} read {_instead_of(seen, trial.possible[0])}"
 
 
 def nothing_is_unread(trial: Trial) -> Iterator[str]:
-    """I03: a failed change may have happened, but once: after one read has seen it, all later reads see it."""
+    """I03: a failed change may take effect, but only once. After one read has seen it, all later reads see it."""
     stages = [trial.before, *trial.between, trial.after]
     seen_by, latest = "", 0
     for who, seen in trial.readings:
@@ -192,9 +197,9 @@ def nothing_is_unread(trial: Trial) -> Iterator[str]:
 
 
 def success_had_quorums(trial: Trial) -> Iterator[str]:
-    """I04: a change succeeds only if each phase had a quorum, and no phase begins without a quorum in those before it.
+    """I04: a change succeeds only if each phase had a quorum, and no phase starts unless the earlier ones had one.
 
-    The post-op needs a quorum only where it has to record that a copy missed the change. A lock owner stands for one
+    The post-op needs a quorum only if it has to record that a replica missed the change. Each lock owner identifies one
     transaction.
     """
     operating = dict.fromkeys(moment.owner for moment in trial.moments if moment.phase is Phase.OP)
@@ -221,11 +226,11 @@ def _had_quorums(trial: Trial, moments: Sequence[Moment]) -> Iterator[str]:
 
 
 def _succeeded(trial: Trial, moments: Sequence[Moment], phase: Phase) -> set[int] | None:
-    """The children on which all fops of a phase succeeded, as the replicator heard it; None if the phase had no fop."""
+    """Return the children on which the replicator saw all fops of a phase succeed, or None if it had no fops."""
     heard: dict[int, bool] = {}
     for moment in moments:
         if moment.phase is Phase.FSYNC and phase is Phase.POST_OP:
-            break  # later post-ops record that a copy could not keep the change, which is no matter of its success
+            break  # later post-ops record a failure to persist the change, which does not affect its success
         if moment.phase is phase and (moment.tells or phase is not Phase.POST_OP):
             child = trial.children.index(moment.child)
             heard[child] = heard.get(child, True) and moment.succeeded
@@ -233,7 +238,7 @@ def _succeeded(trial: Trial, moments: Sequence[Moment], phase: Phase) -> set[int
 
 
 def blame_is_sound(trial: Trial) -> Iterator[str]:
-    """I05: no copy blames itself, and some copy with all acked changes is not blamed by an unblamed one."""
+    """I05: no replica blames itself, and some replica with all acked changes is not blamed by an unblamed one."""
     for child, blamed in trial.blame.items():
         if child in blamed:
             yield f"{trial.children[child]} blames itself"
@@ -242,8 +247,10 @@ def blame_is_sound(trial: Trial) -> Iterator[str]:
 
 
 def differences_are_marked(trial: Trial) -> Iterator[str]:
-    """I06: where copies differ, a mark on some copy says so: for a name the mark is at its directory, else at the
-    object."""
+    """I06: wherever replicas differ, some replica has a nonzero changelog counter.
+
+    For a directory entry the counter is on the parent directory; otherwise it is on the object itself.
+    """
     marked = {gfid for marks in trial.marks for gfid in marks}
     found = [_by_gfid(image) for image in trial.images]
     for directory, name in sorted({place for names, _ in found for place in names}):
@@ -257,7 +264,7 @@ def differences_are_marked(trial: Trial) -> Iterator[str]:
 
 
 def conflicts_are_not_read(trial: Trial) -> Iterator[str]:
-    """I12: if each copy of an object is blamed by another for the same kind of change, reads fail."""
+    """I12: reads fail if every replica of an object is blamed by another for the same kind of change."""
     blamed: dict[tuple[Gfid, int], set[int]] = {}
     keys = {f"trusted.afr.{name}": number for number, name in enumerate(trial.children)}
     for marks in trial.marks:
@@ -273,8 +280,10 @@ def conflicts_are_not_read(trial: Trial) -> Iterator[str]:
 
 
 def objects_are_in_one_place(trial: Trial) -> Iterator[str]:
-    """I13: on each copy one gfid is one object, and a directory has one parent. I06 compares the gfids of several
-    copies."""
+    """I13: on each replica, a gfid identifies one object, and a directory has one parent.
+
+    Gfids are compared across replicas by I06.
+    """
     copies = [*zip(trial.children, trial.images, strict=False), *zip(trial.children, trial.healed_images, strict=False)]
     for child, image in copies:
         objects: dict[Gfid, tuple[str, Item]] = {}
@@ -285,7 +294,7 @@ def objects_are_in_one_place(trial: Trial) -> Iterator[str]:
 
 
 def _by_gfid(image: Image) -> tuple[dict[tuple[Gfid, str], Gfid], dict[Gfid, Item]]:
-    """The gfids of an image by directory and name, and its objects by gfid."""
+    """Index an image: return its gfids by (directory, name), and its objects by gfid."""
     names = {}
     for path, item in image.items():
         above, _, name = path.rpartition("/")
@@ -295,7 +304,7 @@ def _by_gfid(image: Image) -> tuple[dict[tuple[Gfid, str], Gfid], dict[Gfid, Ite
 
 
 def healing_converges(trial: Trial) -> Iterator[str]:
-    """I07: after the faults and a heal all copies are equal, no mark is left, and the value is a possible one."""
+    """I07: after a fault-free heal, all replicas are equal, all changelogs are clear, and the value is allowed."""
     if trial.false_report:
         yield f"a disturbed heal did not end clean: {trial.false_report}"
     if trial.heal_error:
@@ -313,8 +322,11 @@ def healing_converges(trial: Trial) -> Iterator[str]:
 
 
 def laggards_are_left_alone(trial: Trial) -> Iterator[str]:
-    """Nothing is sent to a child that owes an answer, except right after an unlock of the same owner: the replicator
-    sends the two together, before it can know."""
+    """Fencing: nothing is sent to a child that has a late reply outstanding.
+
+    The exception is a fop that directly follows an unlock by the same owner. The replicator sends the two together,
+    before it can know that the first is late.
+    """
     last: dict[str, Moment] = {}
     for moment in trial.moments:
         before = last.get(moment.child)
@@ -338,5 +350,5 @@ INVARIANTS: dict[str, Check] = {
 
 
 def broken_by(trial: Trial, invariants: Collection[str] = tuple(INVARIANTS)) -> list[tuple[str, str]]:
-    """Every (invariant, what is wrong) of a trial."""
+    """Return every violation in a trial as (invariant id, message)."""
     return [(name, wrong) for name in invariants for wrong in INVARIANTS[name](trial)]

@@ -1,4 +1,4 @@
-"""The invariants of replication, by the ids under which reports, planted bugs and tests name them."""
+"""Descriptions of the replication invariants, keyed by the ids used in reports, planted bugs and tests."""
 
 from collections.abc import Iterable
 
@@ -31,5 +31,5 @@ MEANINGS = {
 
 
 def explained(ids: Iterable[str]) -> list[str]:
-    """A line for each id, to stand below a report that names them."""
+    """Return one explanatory line per id, to append to a report that mentions them."""
     return [f"{each} means: {MEANINGS[each]}" for each in sorted(set(ids))]

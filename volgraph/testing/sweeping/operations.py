@@ -1,6 +1,6 @@
-"""The changes that a sweep tries, each with its preparation and a way to look at the result.
+"""The `Operation` type, and the changes to file contents that a sweep can run.
 
-Here are the changes of a file's contents. Those of names are in `operations_names`.
+Each operation has a setup step and a way to observe its result. Changes to directory entries are defined separately.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ CALL = Call(client="sweep", lk_owner=b"app")
 
 HEAD = len(ALPHABET)
 OLD = ALPHABET + b"0123456789ABCDEF"
-"""Covers the byte values. `NEW` stays short: each further short write multiplies the number of schedules."""
+"""Contains the whole payload alphabet. `NEW` is short, because each extra short write multiplies the schedules."""
 NEW = b"XYZ" * 4
 NEW_OFFSET = HEAD + 10
 """The write overlaps the end of the file and extends it."""
@@ -39,7 +39,7 @@ Look = Callable[[Translator], Coroutine[Any, Any, Value]]
 
 @attrs.frozen
 class Operation:
-    """One change. `look` returns `before` if it has not happened, and `after` if it has."""
+    """One change. `look` returns `before` if it has not taken effect, and `after` if it has."""
 
     name: str
     prepare: Prepare
@@ -48,23 +48,23 @@ class Operation:
     before: Value
     after: Value
     locks_again: bool = False
-    """Does it take the same lock twice? After an unlock that a child refused it would then wait for itself."""
+    """Whether it takes the same lock twice, in which case a rejected unlock would make it deadlock with itself."""
     twice: bool = False
-    """Is it two changes in a row, each with all its phases? Then the number of schedules is squared."""
+    """Whether it is two consecutive changes, each with all phases. This squares the number of schedules."""
     dies: bool = False
-    """Does the client die right after the answer? Then its delayed work is never done."""
+    """Whether the client dies right after the reply, so that its delayed work never runs."""
     between: tuple[Value, ...] = ()
-    """Further values that `look` may return if the change failed halfway."""
+    """Intermediate values that `look` may return if the change failed partway."""
     refusal: int = 0
-    """The errno with which the change must be refused; 0 if it must succeed."""
+    """The errno with which the change must fail, or 0 if it must succeed."""
     also: tuple[Fate, ...] = ()
-    """Further fates that the change itself may meet at each child."""
+    """Extra fates to try on each child in the op phase."""
 
     def trial(self, children: Sequence[str], quorum: Quorum, below: Mapping[str, Collection[int]]) -> Trial:
         return Trial(children, quorum, self.before, self.after, self.between, self.refusal, below)
 
 
-# --- before --------------------------------------------------------------------------------------------------------
+# --- setup ---------------------------------------------------------------------------------------------------------
 
 
 async def nothing(top: Translator) -> Fd:
@@ -72,7 +72,7 @@ async def nothing(top: Translator) -> Fd:
 
 
 async def a_file(top: Translator) -> Fd:
-    """The file with its old contents, open."""
+    """Create the file with its old contents, and return the open fd."""
     fd = Fd(FILE_GFID, os.O_RDWR)
     await top.create(CALL.with_xdata({"gfid-req": FILE_GFID}), PATH, os.O_RDWR, 0o644, 0, fd)
     await top.writev(CALL, fd, OLD, 0)
@@ -87,7 +87,7 @@ async def a_file_to_append_to(top: Translator) -> Fd:
     return fd
 
 
-# --- after ---------------------------------------------------------------------------------------------------------
+# --- observing the result ------------------------------------------------------------------------------------------
 
 
 async def contents(top: Translator) -> Value:
@@ -102,18 +102,18 @@ async def contents(top: Translator) -> Value:
 
 
 async def write(top: Translator, fd: Fd) -> object:
-    """A write and a flush. Before the flush, marks may stay for the next write."""
+    """Write and flush. Until the flush, the dirty flag may stay set for a following write."""
     await top.writev(CALL, fd, NEW, NEW_OFFSET)
     return await top.flush(CALL, fd)
 
 
 async def write_and_leave(top: Translator, fd: Fd) -> object:
-    """Neither flushed nor closed."""
+    """Write without flushing or closing."""
     return await top.writev(CALL, fd, NEW, NEW_OFFSET)
 
 
 async def write_twice(top: Translator, fd: Fd) -> object:
-    """Two equal writes. The second one finds the lock and the marks of the first."""
+    """Make the same write twice. The second reuses the lock and the pre-op of the first."""
     await top.writev(CALL, fd, NEW, NEW_OFFSET)
     await top.writev(CALL, fd, NEW, NEW_OFFSET)
     return await top.flush(CALL, fd)
@@ -125,7 +125,7 @@ async def write_and_fsync(top: Translator, fd: Fd) -> object:
 
 
 async def write_and_stop(top: Translator, fd: Fd) -> object:
-    """The client ends in order, and does its delayed work first."""
+    """Write, then shut down cleanly, which runs the delayed work first."""
     reply = await top.writev(CALL, fd, NEW, NEW_OFFSET)
     top.notify(ParentDown(top))
     return reply
@@ -137,7 +137,7 @@ async def append(top: Translator, fd: Fd) -> object:
 
 
 async def write_all(top: Translator, fd: Fd) -> object:
-    """Write on after a short write until all is written. EIO if a write takes no byte at all."""
+    """Continue after short writes until everything is written. Fail with EIO if a write makes no progress."""
     done = 0
     while done < len(NEW):
         count = (await top.writev(CALL, fd, NEW[done:], NEW_OFFSET + done)).count
@@ -153,20 +153,20 @@ async def open_and_truncate(top: Translator, fd: Fd) -> object:
 
 
 async def create_and_truncate(top: Translator, fd: Fd) -> object:
-    """A create of an existing file, which is opened and emptied."""
+    """Call `create` with O_TRUNC on an existing file, which opens and truncates it."""
     found = Fd(FILE_GFID, os.O_RDWR)
     requesting = CALL.with_xdata({"gfid-req": OTHER_GFID})
     return await top.create(requesting, PATH, os.O_RDWR | os.O_TRUNC, 0o644, 0, found)
 
 
 async def write_and_flush_twice(top: Translator, fd: Fd) -> object:
-    """Two writes. The second one begins anew: the flush after the first has released lock and marks."""
+    """Write and flush twice. The flush unlocks and clears the dirty flag, so the second write is a new transaction."""
     await write(top, fd)
     return await write(top, fd)
 
 
 def once(change: Callable[[Translator, Fd], Awaitable[object]]) -> Perform:
-    """One fop, and then a flush of the file."""
+    """Return a `Perform` that calls one fop and then flushes the file."""
 
     async def perform(top: Translator, fd: Fd) -> object:
         await change(top, fd)

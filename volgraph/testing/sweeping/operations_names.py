@@ -1,4 +1,4 @@
-"""The changes of names that a sweep tries."""
+"""The changes to directory entries that a sweep can run."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def gfid_at(top: Translator, place: Loc) -> Value:
 
 
 async def two_names(top: Translator) -> Value:
-    """The first byte of the gfid at each of the two names."""
+    """Return the first byte of the gfid at each of the two names, with `-` for a missing entry."""
     there = [await gfid_at(top, place) for place in (PATH, SECOND_NAME)]
     return b"".join(gfid[:1] if gfid else b"-" for gfid in there)
 
@@ -81,7 +81,7 @@ async def a_file_of_two_names(top: Translator) -> Fd:
 
 
 async def create_found(top: Translator, fd: Fd) -> object:
-    """A create of an existing file, which is opened. The mode and the gfid for a new one do not count."""
+    """Call `create` on an existing file, which opens it. The requested mode and gfid are ignored."""
     return await top.create(requesting(OTHER_GFID), PATH, os.O_RDWR, 0o600, 0, Fd(FILE_GFID, os.O_RDWR))
 
 
@@ -91,13 +91,13 @@ async def create_new_only(top: Translator, fd: Fd) -> object:
 
 
 async def make_two(top: Translator, fd: Fd) -> object:
-    """Two changes of one directory, one after the other."""
+    """Create two entries in the same directory, one after the other."""
     await top.mknod(requesting(MOVED), PATH, REGULAR, 0, 0)
     return await top.mkdir(requesting(REPLACED), SECOND_NAME, 0o755, 0)
 
 
 async def make_and_stop(top: Translator, fd: Fd) -> object:
-    """The client ends in order, and does its delayed work first."""
+    """Create a file, then shut down cleanly, which runs the delayed work first."""
     reply = await top.mknod(requesting(OTHER_GFID), PATH, REGULAR, 0, 0)
     top.notify(ParentDown(top))
     return reply
@@ -109,7 +109,7 @@ async def make_and_unlink(top: Translator, fd: Fd) -> object:
 
 
 async def unlink_and_make(top: Translator, fd: Fd) -> object:
-    """Replace the object at a name by another one."""
+    """Replace the object at a name with a different one."""
     await top.unlink(CALL, Loc(FILE_GFID, ROOT_GFID, NAME))
     return await top.mknod(requesting(OTHER_GFID), PATH, REGULAR, 0, 0)
 
@@ -158,7 +158,7 @@ RMDIR = Operation(
 
 @attrs.frozen
 class Renaming:
-    """A rename of the object MOVED, with `over` onto the object REPLACED. `look` looks at both places."""
+    """A rename of the object `MOVED`, which replaces `REPLACED` if `over` is set. `look` inspects both names."""
 
     old: Loc
     new: Loc
@@ -208,7 +208,7 @@ RENAMES = (*RENAMES_WITHIN, *RENAMES_ELSEWHERE)
 
 
 def refused(name: str, code: int, prepare: Prepare, perform: Perform, look: Look, there: Value) -> Operation:
-    """A change that must be refused with an errno, and changes nothing."""
+    """Return an operation that must fail with errno `code` and change nothing."""
     return Operation(name, prepare, perform, look, there, there, refusal=code)
 
 

@@ -1,11 +1,11 @@
-"""Puts objects back into an earlier state, so that a state from which many runs begin is made only once.
+"""Snapshot and restore an object graph, so that the starting state of many runs is built only once.
 
     prepared = Rewind(graph, fd)  # while no fop is under way
     ...                           # a run changes them
     prepared.back()
 
-Every object that is reached from the given ones keeps its identity and gets its old contents again. So each holder of
-such an object sees the old state, closures and bound methods too.
+Every object reachable from the roots is restored in place and keeps its identity. Everything that refers to such an
+object therefore sees the old state, including closures and bound methods.
 """
 
 from __future__ import annotations
@@ -34,25 +34,27 @@ SOLID = (
     *(int, float, complex, str, bytes, bool, type(None), type(NotImplemented), type(Ellipsis), range),
     *(type, Enum, ModuleType, MappingProxyType, MethodWrapperType, MethodDescriptorType, WrapperDescriptorType),
 )
-"""Types whose objects never change, and lead to no object that does."""
+"""Types whose instances are treated as immutable and are not traversed."""
 FUNCTIONS = (FunctionType, MethodType, BuiltinFunctionType, partial)
 _UNSET = object()
 
 
 class Rewind:
-    """Remembers the contents of every object that is reached from `roots`. TypeError if one of them cannot be put back,
-    such as a running coroutine."""
+    """A snapshot of every object reachable from `roots`.
+
+    Raises `TypeError` if one of them cannot be restored, such as a running coroutine.
+    """
 
     def __init__(self, *roots: object) -> None:
         self._known: dict[int, object] = {}
-        """Every object by its id. This also keeps objects alive that the runs drop."""
+        """Every visited object by id. This also keeps alive the objects that a run drops."""
         self._dicts: list[tuple[dict[Any, Any], dict[Any, Any]]] = []
         self._lists: list[tuple[Any, Any]] = []
         self._sets: list[tuple[set[Any] | deque[Any], list[Any]]] = []
         self._slots: list[tuple[Callable[[Any, Any], object], object, object]] = []
         self._unset: list[tuple[object, str]] = []
         self._counts: list[tuple[Callable[[Any], object], Iterator[int]]] = []
-        """For each counter, how to put an equal one in its place: a counter itself cannot be set back."""
+        """Each `itertools.count`, with a setter that installs a fresh copy, since a counter cannot be reset."""
         self._randoms: list[tuple[random.Random, Any]] = []
         rest = list(roots)
         while rest:
@@ -81,7 +83,7 @@ class Rewind:
             generator.setstate(state)
 
     def _contents(self, found: Any) -> Iterator[object]:
-        """Remember the contents of one object, and yield the objects that it leads to."""
+        """Snapshot one object, and yield the objects that it refers to."""
         if isinstance(found, FUNCTIONS):
             yield from _carried(found)
         elif isinstance(found, (tuple, frozenset)):
@@ -129,7 +131,7 @@ class Rewind:
 
 
 def _carried(found: Any) -> tuple[object, ...]:
-    """The objects that a function refers to."""
+    """Return the objects that a function refers to."""
     if isinstance(found, partial):
         return (found.func, found.args, found.keywords)
     if isinstance(found, FunctionType):
@@ -144,6 +146,6 @@ def _fill(cell: CellType, content: object) -> None:
 
 
 def _again(count: Iterator[int]) -> Iterator[int]:
-    """A new counter that continues from this one's present value."""
+    """Return a new counter that continues from this one's current value."""
     # Python 3.14 cannot copy a counter. Its repr, such as `count(7)` or `count(7, 2)`, is the only way to read it.
     return itertools.count(*map(int, repr(count).removeprefix("count(").removesuffix(")").split(",")))

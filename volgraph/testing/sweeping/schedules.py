@@ -1,4 +1,4 @@
-"""Schedules: which choice a run gets at each question. All of them in turn, some at random, or a given one."""
+"""Fault schedules, which decide what a run does at each choice point: exhaustively, at random, or as given."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ C = TypeVar("C")
 
 class Runs(Protocol):
     def runs(self) -> Iterator[int]:
-        """Yields the number of each run, from 0; the run is made before the next one is asked for."""
+        """Yield the number of each run, from 0. The caller must complete a run before it requests the next."""
         ...
 
     def choose(self, options: Sequence[C]) -> C:
-        """One of them; the first is the harmless one."""
+        """Return one of the options. The first option is the fault-free one."""
         ...
 
 
 class Every:
-    """Every possible sequence of choices, once each.
+    """Enumerates every possible sequence of choices exactly once.
 
-    A choice is only made where a run asks for it, so no two runs are equal. A run must depend on nothing but its
+    A choice is made only where a run asks for one, so no two runs are equal. A run must be fully determined by its
     choices.
 
-    A choice other than the first option is a fault. `faults_max` bounds the faults of a run. `part` (2, 8) is the third
-    of eight parts: the runs whose first fault is at question 2, 10, 18 and so on. The run without faults is in each
-    part.
+    Any choice other than the first option is a fault, and `faults_max` limits the faults per run. `part` shards the
+    runs: (2, 8) is the third of eight shards, with the runs whose first fault is at choice point 2, 10, 18 and so on.
+    The fault-free run is in every shard.
     """
 
     def __init__(self, faults_max: int | None = None, part: tuple[int, int] = (0, 1)) -> None:
@@ -64,8 +64,10 @@ class Every:
 
 
 class Drawn:
-    """`count` runs with random choices. How likely faults are is drawn for each run; `faults_max` bounds their
-    number."""
+    """`count` runs with random choices.
+
+    The fault probability is drawn separately for each run, and `faults_max` limits the faults per run.
+    """
 
     def __init__(self, seed: int, count: int, faults_max: int | None = None) -> None:
         self._rng = random.Random(f"{seed}/schedules")
@@ -88,7 +90,7 @@ class Drawn:
 
 
 class Given:
-    """One run with given choices, to replay a violation. After them it gets the first option everywhere."""
+    """A single run with the given choices, for replaying a violation. All further choices take the first option."""
 
     def __init__(self, choices: Sequence[object]) -> None:
         self._choices = list(choices)

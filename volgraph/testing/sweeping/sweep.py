@@ -1,10 +1,11 @@
-"""Runs a replicated change through all schedules of faults, and judges each run.
+"""Run a replicated change under every fault schedule, and check the invariants after each run.
 
     report = sweep(lambda children: Afr("mirror", children), WRITEV, copies=2)
     assert not report.violations, report
 
-The replicator stands over `Fated` over memory bricks. The change is stepped by hand, without a loop, clock or chance.
-The heal after it runs on a simulated loop. `sweep_heal` puts the faults into the heal instead.
+The replicator's children are `Fated` wrappers over in-memory bricks. The change is driven synchronously and
+deterministically, without an event loop or a real clock. The heal that follows runs on a simulated loop. `sweep_heal`
+injects the faults into the heal instead.
 """
 
 from __future__ import annotations
@@ -44,26 +45,28 @@ LATE_TOO: Mapping[Phase, Sequence[Fate]] = {
     **dict.fromkeys(CHANGE, (*FATES, LATE, REPLY_LATE, failing_late(errno.EIO))),
     Phase.UNLOCK: (OK, REQUEST_LOST, REPLY_LOST, LATE, REPLY_LATE),
 }
-"""For replicators that leave laggards behind. An unlock is never refused: such replicators unlock between two changes,
-and the next change would wait for a lock that stays."""
+"""Fates that include late replies, for replicators that do not wait for stragglers.
+
+An unlock is never rejected. Such replicators unlock between two changes, and the second would block on the leaked lock.
+"""
 AFTER_HEAL = ("I02", "I05", "I06", "I07")
 OF_WHAT_IS_HELD = ("I01", "I05")
-"""The invariants that compare what a brick holds with what was written."""
+"""The invariants that compare what a brick stores with what was written."""
 VIOLATIONS_KEPT = 100
 SHOWN = 3
-"""A report tells of so many schedules, those with the fewest faults."""
+"""The number of schedules that a report shows. Those with the fewest faults are chosen."""
 
 
 @attrs.frozen
 class Violation:
-    """One invariant broken under one schedule. `replay` runs this schedule again."""
+    """A violation of one invariant under one schedule. `replay` is the call that reruns the schedule."""
 
     invariant: str
     wrong: str
     fates: tuple[Fate, ...]
     moments: tuple[str, ...]
     search: str = "sweep"
-    """The function that found it."""
+    """The name of the function that found it."""
 
     @property
     def faults(self) -> int:
@@ -71,7 +74,7 @@ class Violation:
 
     @property
     def replay(self) -> str:
-        """The call, where `...` stands for the same replicator, operation and copies."""
+        """The call as Python source, where `...` stands for the original replicator, operation and `copies`."""
         last = max((number for number, fate in enumerate(self.fates, 1) if fate != OK), default=0)
         return f"{self.search}(..., given={list(self.fates[:last])})"
 
@@ -80,26 +83,26 @@ class Violation:
 
 
 def _told(violations: Sequence[Violation]) -> str:
-    """All that one schedule has broken, what happened in it, and how to see it again."""
+    """Format the violations of one schedule, its fops, and the call that replays it."""
     broken = [f"{each.invariant}: {each.wrong}" for each in violations]
     return "\n    ".join(["\n".join(broken), *violations[0].moments, f"replay: {violations[0].replay}"])
 
 
 @attrs.define
 class SweepReport:
-    """How many different schedules were tried, how many ended in success and in an error, and what they broke."""
+    """The result of a sweep: how many distinct schedules ran, succeeded and failed, and what they violated."""
 
     operation: str
     copies: int
     drawn: int = 0
-    """How many schedules were drawn at random; some may be equal."""
+    """The number of schedules drawn at random, including duplicates."""
     schedules: int = 0
     acked: int = 0
     refused: int = 0
     ends: int = 0
-    """In how many different states the schedules left the bricks. Each state was read and healed once."""
+    """The number of distinct states in which the schedules left the bricks. Each was read and healed once."""
     broken: dict[str, int] = attrs.field(factory=dict)
-    """By id of an invariant, how many schedules broke it."""
+    """Maps each invariant id to the number of schedules that violated it."""
     violations: list[Violation] = attrs.field(factory=list)
     seconds: float = 0.0
     _tried: set[tuple[Fate, ...]] = attrs.field(factory=set, repr=False)
@@ -157,11 +160,13 @@ def sweep(
     invariants: Collection[str] = tuple(INVARIANTS),
     stop_at_first: bool = False,
 ) -> SweepReport:
-    """Try all schedules; with `faults_max`, those with at most so many faults; with `drawn`, so many of them at random;
-    with `part`, one part of them all (see `Every`).
+    """Run `operation` under every fault schedule, and return a report.
 
-    `fates` are the possible ones by phase, the harmless one first. `quorum` is the replicator's own: by default any
-    child for two copies, else the majority. `given` is one schedule to run again.
+    `faults_max` limits the faults per schedule, `drawn` runs that many random schedules instead, and `part` selects one
+    shard of the schedules (see `Every`). `given` is a single schedule to replay.
+
+    `fates` lists the possible fates for each phase, the fault-free one first. `quorum` must match the replicator's own
+    rule; the default is any child for two replicas, and a majority for more.
     """
     __tracebackhide__ = True
     _refuse_others(operation)
@@ -211,10 +216,10 @@ def sweep_heal(
     invariants: Collection[str] = AFTER_HEAL,
     stop_at_first: bool = False,
 ) -> SweepReport:
-    """The last child misses a change. A heal is disturbed at every fop in every way; then another one runs undisturbed.
+    """Make the last child miss a change, inject each fault at each fop of the heal, then heal again without faults.
 
-    The replicator must not heal by itself. A disturbed heal may fail. But what it leaves unhealed must be marked, must
-    not be read, and must be healed by the next heal.
+    The replicator must not heal on its own. The faulty heal may fail, but whatever it leaves unhealed must be recorded
+    in the changelog, must not be read, and must be repaired by the next heal.
     """
     __tracebackhide__ = True
     _refuse_others(operation)
@@ -250,7 +255,7 @@ def _refuse_others(operation: object) -> None:
 def _bench(
     replicate: Replicate, operation: Operation, copies: int, quorum: Quorum, invariants: Collection[str]
 ) -> Bench:
-    """ValueError: the invariants would accuse a translator for the way in which it stores things."""
+    """Return a `Bench`. Raise `ValueError` if the translator's storage format would cause false violations."""
     __tracebackhide__ = True
     bench = Bench(replicate, operation, copies, quorum)
     if any(name in invariants for name in OF_WHAT_IS_HELD) and not bench.learn_what_is_stored():
@@ -275,7 +280,10 @@ def _missed_by(child: str, moment: Moment) -> Fate:
 
 
 def _healing_fates(moment: Moment) -> Sequence[Fate]:
-    """An unlock is never refused: the lock would stay, and the next lock of the healer could wait for ever."""
+    """Return the possible fates of a healer's fop.
+
+    An unlock is never rejected, because the leaked lock could block the healer's next lock forever.
+    """
     if moment.phase is Phase.UNLOCK:
         return (OK, REQUEST_LOST, REPLY_LOST)
     return (*FATES, short(1)) if moment.fop == "writev" else FATES
@@ -300,7 +308,7 @@ def _schedules(
 def _deciding(
     schedules: Runs, options: Callable[[Moment], Sequence[Fate]], met: list[Fate]
 ) -> Callable[[Moment], Fate]:
-    """Choose a fate wherever more than one is possible, and append it to `met`."""
+    """Return a `decide` function that consults `schedules` if several fates are possible, and logs those in `met`."""
 
     def decide(moment: Moment) -> Fate:
         possible = options(moment)

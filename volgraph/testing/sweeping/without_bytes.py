@@ -1,7 +1,7 @@
-"""Copies of a file that are to hold no bytes, shown as if they held them. So the invariants judge them like all others.
+"""Present per-file arbiters as if they held the file's data, so that the invariants treat them like other replicas.
 
-A copy is shown so only if it is empty, and if every copy of the file says that it is to be. What a copy says that has
-missed bytes does not count: it may have missed that this was changed.
+A replica is presented this way only if it is empty and every replica of the file marks it as an arbiter. A replica that
+has missed data changes is not consulted, since it may also have missed a change of the arbiter role.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from .invariants import Image, Marks
 def as_if_whole(
     names: Sequence[str], images: Sequence[Image], marks: Sequence[Marks]
 ) -> tuple[Sequence[Image], Sequence[Marks]]:
-    """What is on the bricks with these `names`."""
+    """Return the images and changelogs of the bricks `names`, with arbiters filled in and their markers removed."""
     marked = {gfid for each in marks for gfid, found in each.items() if any(map(_says_so, found.values()))}
     if not marked:
         return images, marks
@@ -36,9 +36,9 @@ def as_if_whole(
 @attrs.frozen
 class _File:
     empty: frozenset[str]
-    """The keys of the copies that are to hold no bytes."""
+    """The changelog keys of the replicas that are arbiters for this file."""
     behind: frozenset[str]
-    """Those of the copies that have missed bytes."""
+    """The changelog keys of the replicas that have missed data changes."""
     content: bytes
 
     @classmethod
@@ -71,7 +71,7 @@ def _says_so(counters: Sequence[int]) -> bool:
 
 
 def _left(key: str, marks: Marks, files: Mapping[Gfid, _File]) -> Iterator[tuple[Gfid, dict[str, tuple[int, ...]]]]:
-    """The marks on one brick without those that only say that a copy is to be empty."""
+    """Yield one brick's changelog counters, without the part that only marks a replica as an arbiter."""
     for gfid, found in marks.items():
         file, left = files.get(gfid), dict(found)
         for about, counters in found.items():
