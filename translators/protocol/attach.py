@@ -1,4 +1,4 @@
-"""How a client gets to a volume: connect, ask which programs the server speaks, find the brick's port, attach."""
+"""Client connection setup: connect, list the server's RPC programs, find the brick's port and attach."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 FETCH_SECONDS = 30.0
 VOLUMES_TOLD_MAX = 20
-"""How many volumes of a server an error names."""
+"""Maximum number of a server's volumes that an error message lists."""
 
 DENIED = "the server takes calls from ports below 1024 only"
 DENIED_BY_GLUSTERD = f"{DENIED}: write `option rpc-auth-allow-insecure on` into its glusterd.vol, and start it again"
@@ -37,25 +37,28 @@ SPEAKS_NO_TLS = "the server closes the connection when TLS begins"
 
 @frozen
 class HandedOut:
-    """A spec that a server has handed out. `by_glusterd`: glusterd has made it, for bricks that it looks after."""
+    """A spec fetched from a server. `by_glusterd` is true if glusterd generated it for bricks that it manages."""
 
     text: str
     by_glusterd: bool
 
 
 class Refused(Exception):
-    """The server does not admit this client. The client must not ask again at once: the answer would be the same."""
+    """The server denied this client access. The client must back off: an immediate retry would also be denied."""
 
 
 async def connect(
     network: Network, host: str, port: int, calls: Calls, context: SSLContext | None = None
 ) -> list[Program]:
-    """Connect, with TLS if there is a context, and ask for the programs that the server speaks. If this fails, the
-    caller ends `calls`. EACCES: the server takes no calls from here. EPROTO: perhaps only one side has TLS."""
+    """Connect, with TLS if `context` is given, and return the RPC programs that the server supports.
+
+    On failure the caller must end `calls`. Raise EACCES if the server rejects calls from this source port, and EPROTO
+    if it appears that only one side uses TLS.
+    """
     if context is None:
         calls.connection = await network.connect(host, port, calls)
     else:
-        from volgraph.graph import tls  # here: few volumes need it
+        from volgraph.graph import tls  # imported late: few volumes use TLS
 
         calls.connection = connection = await tls.connect(network, host, port, calls, context)
         try:
@@ -72,11 +75,11 @@ async def connect(
             handshake.DUMP,
             handshake.dump_request(),
             handshake.read_dump_reply,
-            rpc.AUTH_V2,  # GlusterFS sends this call alone with the older credential
+            rpc.AUTH_V2,  # GlusterFS uses the older credential for this call only
         )
     except PermissionError as error:
         error.strerror = DENIED_BY_GLUSTERD if port == handshake.PORT else DENIED
-        error.filename = None  # the name of the client would make each of these errors another one
+        error.filename = None  # with the client's name in them, identical errors would compare as different
         raise
     except OSError as error:
         if context is None and error.errno == errno.ENOTCONN:
@@ -93,8 +96,10 @@ async def connect_to_brick(
     new_calls: Callable[[], Calls],
     context: SSLContext | None = None,
 ) -> Calls:
-    """A connection to a server that speaks the file operations of version 4. If no port is given, the port map tells
-    the brick's. EPROTONOSUPPORT, ENOENT, or what connecting raises."""
+    """Return a connection to a server that supports version 4 of the fop program.
+
+    If `port` is None, ask the port map for the brick's port. Raise EPROTONOSUPPORT, ENOENT or any error of `connect`.
+    """
     if context is not None and port is None:
         port = await _port_in_the_clear(network, host, volume, new_calls())
     calls = new_calls()
@@ -114,15 +119,18 @@ async def connect_to_brick(
 
 
 async def _port_in_the_clear(network: Network, host: str, volume: str, calls: Calls) -> int:
-    """The brick's port. The port map of glusterd speaks no TLS, though the bricks do. A server that has none is asked
-    for the volume itself, with TLS. ENOENT: no such brick is running there."""
+    """Return the brick's port, asking the port map without TLS.
+
+    glusterd's port map does not use TLS even if the bricks do. If the server has no port map, return the default port,
+    so that the caller asks that server for the volume over TLS. Raise ENOENT if the brick is not running.
+    """
     try:
         if _listed(await connect(network, host, handshake.PORT, calls), rpc.PORTMAP_PROGRAM):
             return await _brick_port(calls, volume)
     except FileNotFoundError:
         raise
     except (OSError, ProtocolError):
-        pass  # it may speak TLS alone
+        pass  # the server may accept only TLS
     finally:
         calls.end("this connection was for the port map only")
     return handshake.PORT
@@ -137,7 +145,7 @@ def _speaks(programs: list[Program]) -> bool:
 
 
 async def _brick_port(calls: Calls, volume: str) -> int:
-    """Ask the port map. ENOENT: no such brick is running there."""
+    """Ask the port map for the brick's port. Raise ENOENT if the brick is not running."""
     op_ret, _, port = await calls.ask(
         rpc.PORTMAP_PROGRAM,
         rpc.PORTMAP_VERSION,
@@ -151,12 +159,13 @@ async def _brick_port(calls: Calls, volume: str) -> int:
 
 
 async def attach(calls: Calls, volume: str, options: Mapping[str, str], set_state: Callable[[State], None]) -> None:
-    """Attach to a volume. From then on `calls` keeps to the server's limits. `Refused` if the server does not admit
-    this client, else OSError.
+    """Attach to a volume and store the server's limits in `calls`.
 
-    `set_state` gets the volume's state while the answer is being read. It must not wait until this task runs again: the
-    server may send a newer state right behind the answer. The older one would then overwrite it, and the client would
-    stay down for ever.
+    Raise `Refused` if the server denies this client access, and `OSError` for any other failure.
+
+    `set_state` receives the volume's state while the reply is being decoded, not when this task resumes. The server may
+    send a newer state right after the reply. Applied later, the older state would overwrite it, and the client would
+    stay down forever.
     """
 
     def read(reader: Reader) -> tuple[int, int, dict[str, bytes]]:
@@ -183,7 +192,7 @@ async def attach(calls: Calls, volume: str, options: Mapping[str, str], set_stat
 
 
 async def ask_for_spec(calls: Calls, key: str) -> str:
-    """The spec that the server hands out under a key. ENOENT if it has none."""
+    """Return the spec that the server publishes under `key`. Raise ENOENT if there is none."""
     op_ret, op_errno, spec = await calls.ask(
         rpc.HANDSHAKE_PROGRAM,
         rpc.HANDSHAKE_VERSION,
@@ -197,7 +206,7 @@ async def ask_for_spec(calls: Calls, key: str) -> str:
 
 
 async def _what_there_is(calls: Calls, programs: list[Program], key: str) -> str:
-    """Why a server has no spec under a key, in words that name the next step."""
+    """Return a message that explains why the server has no spec under `key` and suggests the next step."""
     if not _listed(programs, rpc.GLUSTERD_PROGRAM):
         return f"The server has no spec with the id {key} (its option volume-filename sets one)"
     names: list[str] = await calls.ask(
@@ -216,12 +225,12 @@ async def _what_there_is(calls: Calls, programs: list[Program], key: str) -> str
 
 
 def _refused(op_errno: int, default: int, subject: str) -> OSError:
-    """The error with the server's errno, or with `default` if the server has sent none."""
+    """Return an error with the server's errno, or with `default` if the server sent none."""
     return fail(op_errno if op_errno > 0 else default, subject)
 
 
 class _Fetcher:
-    """The owner of a connection that is used once, to fetch a spec."""
+    """The owner of a one-shot connection that fetches a spec."""
 
     name = "getspec"
 
@@ -235,7 +244,7 @@ class _Fetcher:
 async def fetch_spec(
     network: Network, host: str, key: str, port: int = handshake.PORT, seconds: float = FETCH_SECONDS
 ) -> HandedOut:
-    """Ask a server (or glusterd) for the spec of a volume. OSError: unreachable, ENOENT, ETIMEDOUT."""
+    """Fetch a volume's spec from a server or glusterd. Raise ENOENT, ETIMEDOUT, EPROTO or a connection error."""
     calls = Calls(_Fetcher(), Clock().monotonic, 0, 0)
     try:
         with anyio.fail_after(seconds):
@@ -258,7 +267,7 @@ async def fetch_spec(
 
 
 def reason_of(error: OSError | ProtocolError) -> str:
-    """Why a connection has failed, in one line for people."""
+    """Return a one-line, human-readable reason for a connection failure."""
     if isinstance(error, TimeoutError) and error.errno is None:
         return "no answer in time"
     if isinstance(error, OSError) and error.strerror:

@@ -1,8 +1,8 @@
-"""Which clients may attach to a volume: by address and by login, with the rules of GlusterFS.
+"""Access control for attaching to a volume, by address and by login, following the GlusterFS rules.
 
-The address rules and the login rules each accept a client, refuse it, or say nothing about it. A client may attach if
-one of them accepts it and none refuses it. So a volume without rules is closed to all clients. With strict rules a
-login has to accept the client.
+The address rules and the login rules each accept a client, reject it or abstain. A client may attach if one of them
+accepts it and neither rejects it, so a volume without rules is closed to all clients. In strict mode the login rules
+must accept the client.
 
 A rule that cannot take effect never stops a server from starting. It is reported with the prefix `SECURITY`.
 """
@@ -32,14 +32,16 @@ _WILDCARD = r"[*?]|\[[^]]+\]"
 
 
 def listed(patterns: Patterns) -> tuple[str, ...]:
-    """The patterns of a list, or of a text with commas."""
+    """Return the non-empty patterns of a sequence or a comma-separated string."""
     words = patterns.split(",") if isinstance(patterns, str) else patterns
     return tuple(word.strip() for word in words if word.strip())
 
 
 def matches(address: str, patterns: Iterable[str]) -> bool:
-    """Does an address match a list of shell patterns and networks (10.0.0.0/8)? It does not if it matches one that has
-    `!` before it."""
+    """Return whether an address matches a list of shell patterns and networks, such as 10.0.0.0/8.
+
+    A match with a pattern that starts with `!` overrides all other matches and excludes the address.
+    """
     accepted = False
     for pattern in patterns:
         wanted = pattern.removeprefix("!")
@@ -95,7 +97,7 @@ def no_effect(rule: str, reason: str) -> str:
 
 @frozen
 class Rules:
-    """The options of a server. `allow`, `reject` and `logins` have volumes as keys, `passwords` has users."""
+    """A server's access options. `allow`, `reject` and `logins` are keyed by volume, `passwords` by user."""
 
     allow: Mapping[str, Patterns]
     reject: Mapping[str, Patterns]
@@ -104,7 +106,7 @@ class Rules:
     insecure_ports: bool = True
     strict: bool = False
     certified: Mapping[str, Patterns] = {}
-    """By volume, the names in the certificates of the clients that may attach. Applies only with `tls`."""
+    """The certificate names of the clients that may attach, by volume. Applies only with `tls`."""
     tls: bool = True
 
     def _address_patterns(self) -> Iterator[tuple[str, str]]:
@@ -137,7 +139,7 @@ class Rules:
     def refusal(
         self, volume: str, peer: str, username: str | None, password: str | None, certified_name: str = ""
     ) -> str | None:
-        """Why this peer (`address:port`) may not attach to the volume; None if it may attach."""
+        """Return why this peer (`address:port`) may not attach to the volume, or None if it may."""
         address, _, port = peer.rpartition(":")
         if matches(address, listed(self.reject.get(volume, ()))):
             return f"auth.addr.{volume}.reject names the address"
@@ -195,7 +197,7 @@ class Rules:
         return found
 
     def mistakes(self, volumes: Sequence[str]) -> list[str]:
-        """What people may not have meant: no client is let in, or one without a password."""
+        """Return warnings about likely mistakes, such as rules that admit no client or bypass the password."""
         if not self.allow and not self.logins and not (self.tls and self.certified):
             return [f"no client may attach: set auth.addr.{volumes[0]}.allow to the addresses that may"]
         users = {user for allowed in self.logins.values() for user in listed(allowed)}

@@ -1,5 +1,8 @@
-"""The extended attributes that a brick of GlusterFS keeps for itself. It hides them from getxattr, but not from
-fgetxattr. A program that copies the attributes of an open file would take them along, or try to remove them."""
+"""Filters for the internal xattrs of a GlusterFS brick.
+
+The brick hides them from getxattr but not from fgetxattr. Without the filter, an application that copies the xattrs of
+an open file would copy them or try to remove them.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +12,14 @@ from volgraph.graph import Xattrs
 
 
 def is_unreadable(key: str) -> bool:
-    """getxattr answers ENODATA: the names of a file, its times, and the marks of geo-replication."""
+    """Return whether getxattr fails with ENODATA for this key: file names, times and geo-replication markers."""
     if key.startswith("trusted.glusterfs."):
         return key == "trusted.glusterfs.mdata" or key.endswith((".xtime", ".stime", ".entry_stime"))
     return key.startswith("trusted.gfid2path.")
 
 
 def is_unlisted(key: str) -> bool:
-    """getxattr leaves it out of the list: also the parents of a file, and the counts of quota."""
+    """Return whether getxattr omits this key from listings: unreadable keys, parent gfids and quota counters."""
     return is_unreadable(key) or key.startswith(("trusted.pgfid.", "trusted.glusterfs.quota"))
 
 

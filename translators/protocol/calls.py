@@ -1,4 +1,4 @@
-"""The client's side of one connection: it sends calls, matches answers to them, and keeps the time limits."""
+"""The client side of one connection: sends calls, matches replies to them and enforces timeouts."""
 
 from __future__ import annotations
 
@@ -25,21 +25,26 @@ from .wire.records import Records
 from .wire.xdr import Reader
 
 LOCKS_MAX = 65536
-"""How many calls may be on their way when a blocking lock is to be sent."""
+"""A blocking lock request fails with ENOLCK if this many calls are in flight."""
 LATE_MAX = 65536
-"""How many answers may be overdue."""
+"""Maximum number of timed-out calls whose replies are still outstanding."""
 PAYLOAD_BYTES_MAX = 16 * 1024 * 1024
-"""The most bytes of a file in one message: the longest record has room for them."""
+"""Maximum file data in one message. It fits in a record of the default maximum size."""
 HEAD_BYTES_MAX = 1024
-"""The most that stands in a message before the arguments of the call."""
+"""Upper bound on the size of the headers that precede a call's arguments."""
 CALLS_AT_ONCE = 1024
 BYTES_AT_ONCE = PAYLOAD_BYTES_MAX
-"""How many file operations may be on their way, without blocking locks, and how many bytes these may write and read.
-Further ones wait here for their turn. A server of volgraph takes more than this. So it never has to stop reading, and
-it gets every ping."""
+"""Limits on the fops in flight, excluding blocking locks, and on the bytes that they read and write.
+
+Further fops are queued in the client. A volgraph server accepts more than this, so it never has to stop reading and
+receives every ping.
+"""
 FOLLOWED = frozenset((BY_FOP["create"].number, BY_FOP["release"].number, BY_FOP["releasedir"].number, CHAIN))
-"""Another message mostly follows these at once: replication locks a file that it makes, and flushes one that it has
-unlocked. Nobody waits for the answer to a release."""
+"""Procedures whose messages are held back briefly, because another message usually follows immediately.
+
+Replication locks a file after creating it and flushes a file after unlocking it. No caller waits for the reply to a
+release.
+"""
 SLACK_SECONDS = 0.001
 FOREVER = float("inf")
 
@@ -48,14 +53,14 @@ ACCEPT_ERRNO = {
     rpc.Accept.PROCEDURE_UNKNOWN: errno.EOPNOTSUPP,
     rpc.Accept.GARBAGE_ARGUMENTS: errno.EINVAL,
 }
-"""The errno for a call that the server has not carried out, by its accept status; EPROTO for any other status."""
+"""The errno for a call that the server did not execute, by accept status. Any other status maps to EPROTO."""
 
 
 class Pending(ReplyFuture[Any]):
-    """A call on its way.
+    """An in-flight call.
 
-    `waits_for_lock`: a blocking lock, which has no time limit. `size`: how many bytes of a file the call writes or
-    reads; None for a call that never waits for its turn.
+    `waits_for_lock` is true for a blocking lock request, which has no timeout. `size` is the number of bytes that the
+    call reads or writes, or None if the call is exempt from the in-flight limits.
     """
 
     __slots__ = ("decode", "sent_at", "size", "waits_for_lock")
@@ -63,7 +68,7 @@ class Pending(ReplyFuture[Any]):
     def __init__(
         self, decode: Callable[[Reader], Any], sent_at: float, waits_for_lock: bool = False, size: int | None = None
     ) -> None:
-        self.settled = False  # these four are ReplyFuture's: calling its __init__ would cost time with each call
+        self.settled = False  # ReplyFuture.__init__, inlined to save a function call per request
         self._value = None
         self._error = None
         self._wakers = []
@@ -74,11 +79,11 @@ class Pending(ReplyFuture[Any]):
 
 
 Request = tuple[Pending, int, Call, bytes, bytes, Buffer]
-"""A call that waits for its turn: the procedure's number, the call, its lock owner, its arguments, a write's data."""
+"""A queued call: its future, procedure number, `Call`, lock owner, encoded arguments and write data."""
 
 
 class Owner(Protocol):
-    """What a connection needs of the client that has opened it."""
+    """The interface that a connection needs from the client that opened it."""
 
     name: str
 
@@ -87,10 +92,11 @@ class Owner(Protocol):
 
 
 class Calls:
-    """A `Receiver`.
+    """The `Receiver` of a client connection.
 
-    `ping_timeout`: the server counts as dead after so many seconds without a byte, while calls are on their way. It
-    gets a ping after half of them. `frame_timeout`: how many seconds one call may take. 0 stands for no limit in both.
+    While calls are in flight, the server is considered dead after `ping_timeout` seconds without a byte from it. It is
+    pinged after half that time. `frame_timeout` limits the duration of one call, in seconds. For both, 0 means no
+    limit.
     """
 
     def __init__(self, owner: Owner, now: Callable[[], float], ping_timeout: float, frame_timeout: float) -> None:
@@ -104,23 +110,23 @@ class Calls:
         self._records = Records()
         self._calls: dict[int, Pending] = {}
         self._late: set[int] = set()
-        """Calls that have failed because their answers took too long. The answers may still come."""
+        """The xids of calls that timed out. Their replies may still arrive."""
         self._waiting: deque[Request] = deque()
         self._calls_under_way = 0
         self._bytes_under_way = 0
         self._unsent = 0
-        """Bytes that the connection had yet to send at the last check."""
+        """The connection's unsent byte count at the last timeout check."""
         self._xid = 0
         self._heard_at = now()
         self._pinged_at = -FOREVER
         self.fell_silent = False
-        """The connection has ended because the server did not answer in time."""
+        """True if the connection ended because of the ping timeout."""
 
-    # --- what arrives ------------------------------------------------------------------------------------------------
+    # --- receiving ----------------------------------------------------------------------------------------------------
 
     def received(self, data: Buffer) -> None:
         self._heard_at = self._now()
-        self._pinged_at = -FOREVER  # the ping is answered, even if the clock shows the same time as then
+        self._pinged_at = -FOREVER  # the ping counts as answered even if the clock has not advanced
         try:
             for record in self._records.feed(data):
                 if self.ended.settled:
@@ -130,7 +136,7 @@ class Calls:
             self.end(f"the server does not follow the protocol: {error}")
 
     def drained(self) -> None:
-        """Nothing to do: calls wait for answers, not for room in the socket."""
+        """Do nothing: the client limits the calls in flight and ignores the socket's buffer space."""
 
     def lost(self, error: OSError | None) -> None:
         self.end(str(error.strerror) if error is not None else "the server closed the connection")
@@ -156,28 +162,28 @@ class Calls:
             value = pending.decode(reader)
         except OSError as error:
             error.filename = self._owner.name
-            pending.reject(error.with_traceback(None))  # it would refer to the call, which refers to the error
+            pending.reject(error.with_traceback(None))  # avoid a cycle: traceback -> pending call -> error
         except ProtocolError:
-            self._calls[xid] = pending  # the connection ends now, and this call with it
+            self._calls[xid] = pending  # the connection is about to end, which fails this call
             raise
         else:
             pending.resolve(value)
         if self._waiting:
             self._send_waiting()
 
-    # --- what is sent ------------------------------------------------------------------------------------------------
+    # --- sending ------------------------------------------------------------------------------------------------------
 
     def fop(
         self, procedure: Procedure, call: Call, owner: bytes, args: Sequence[Any], number: Callable[[Fd], int]
     ) -> Pending:
-        """Send a file operation. If enough are on their way, it waits for its turn. They are sent in order.
+        """Send a fop, or queue it if the in-flight limits are reached. Fops are sent in order.
 
-        `owner` is the lock owner. `number` tells the server's number of an fd.
+        `owner` is the lock owner. `number` returns the server's number for an fd.
 
-        Every fop comes through here. So `_check_size` and `_send_in_turn` are called only if they have something to do.
+        This is the hot path for every fop, so `_check_size` and `_send_in_turn` are called only when needed.
         """
         if procedure.asks_for_bytes and args[1] > PAYLOAD_BYTES_MAX:
-            args = (args[0], PAYLOAD_BYTES_MAX, *args[2:])  # a read may return less than was asked for
+            args = (args[0], PAYLOAD_BYTES_MAX, *args[2:])  # short reads are allowed
         elif procedure.data_at is not None and type(args[procedure.data_at]) is not bytes:
             args = self._sendable(args, procedure.data_at)
         body = procedure.encode_request(args, number, call.xdata)
@@ -204,8 +210,11 @@ class Calls:
         return pending
 
     def _sendable(self, args: Sequence[Any], at: int) -> Sequence[Any]:
-        """The arguments of a write, with bytes as its data. After half a message, the server would write the next one
-        into the file."""
+        """Return a write's arguments with the data as a byte buffer, or raise `TypeError`.
+
+        This must be checked before anything is sent. After a partial message, the server would take the next message
+        for file data.
+        """
         data = as_buffer(args[at])
         if data is None:
             raise TypeError(f"{self._owner.name}: the data of writev is a {type(args[at]).__name__}: it must be bytes")
@@ -214,7 +223,7 @@ class Calls:
     def chain(
         self, node: Translator, call: Call, owner: bytes, steps: Sequence[Step], number: Callable[[Fd], int]
     ) -> Pending:
-        """Send several file operations in one message. The answer has the outcomes of those that were carried out."""
+        """Send several fops as one compound request. The result lists the outcomes of those that were executed."""
         procedures = [BY_FOP[fop] for fop, _ in steps]
         bodies = [
             procedure.encode_request(args, number, each.xdata)
@@ -234,7 +243,7 @@ class Calls:
         return pending
 
     def glances(self, call: Call, owner: bytes, paths: Paths) -> Pending:
-        """Ask what stands at these paths."""
+        """Send a batched request to resolve `paths`."""
         body = encode_paths(call.xdata, paths)
         self._check_size("glances", body)
         pending = Pending(partial(read_seen, len(paths)), self._now(), size=0)
@@ -242,7 +251,7 @@ class Calls:
         return pending
 
     def _check_size(self, what: str, body: bytes, payload: Buffer = b"") -> None:
-        """May this be sent? EMSGSIZE, and ENOTCONN."""
+        """Raise EMSGSIZE if the message exceeds the server's limit, or ENOTCONN if the connection has ended."""
         if len(body) + len(payload) + HEAD_BYTES_MAX > self.limits.record_bytes:
             most = f"the server's record-size-max is {self.limits.record_bytes} bytes"
             raise fail(errno.EMSGSIZE, f"{self._owner.name}: {what} with {len(payload) or len(body)} bytes: {most}")
@@ -252,14 +261,14 @@ class Calls:
     def _send_in_turn(
         self, pending: Pending, procedure: int, call: Call, owner: bytes, body: bytes, payload: Buffer
     ) -> None:
-        """Send a call now, or behind those that wait for their turn."""
+        """Send a call now, or queue it if other calls are queued or the in-flight limits are reached."""
         if self._waiting or not self._has_room(pending):
             self._waiting.append((pending, procedure, call, owner, body, payload))
         else:
             self._send_request(pending, procedure, call, owner, body, payload)
 
     def _has_room(self, pending: Pending) -> bool:
-        """May this call be sent now? Even the largest one may, while no other bytes are on their way."""
+        """Return whether the in-flight limits allow this call. A call of any size fits if no bytes are in flight."""
         if pending.size is None:
             return True
         free = not self._bytes_under_way or self._bytes_under_way + pending.size <= BYTES_AT_ONCE
@@ -280,13 +289,13 @@ class Calls:
         self.connection.send((head, body, payload) if payload else (head + body,))
 
     def _uncount(self, pending: Pending) -> None:
-        """This call is no longer on its way."""
+        """Remove a call from the in-flight counters."""
         if pending.size is not None:
             self._calls_under_way -= 1
             self._bytes_under_way -= pending.size
 
     def _send_waiting(self) -> None:
-        """Send as many waiting calls as have room. Their time limits begin now."""
+        """Send as many queued calls as the limits allow. Their timeouts start now."""
         while self._waiting and not self.ended.settled and self._has_room(self._waiting[0][0]):
             request = self._waiting.popleft()
             request[0].sent_at = self._now()
@@ -301,7 +310,7 @@ class Calls:
         decode: Callable[[Reader], Any],
         flavour: int = rpc.AUTH_V3,
     ) -> Pending:
-        """Send a call that is no file operation: handshake, port map, ping."""
+        """Send a call that is not a fop: handshake, port map or ping."""
         if self.ended.settled:
             raise fail(errno.ENOTCONN, f"{self._owner.name}: {self.ended.result()}")
         pending = Pending(decode, self._now())
@@ -315,7 +324,7 @@ class Calls:
             self.ask(rpc.DUMP_PROGRAM, rpc.DUMP_VERSION, handshake.PING, b"", _ignore)
 
     def request_changes(self) -> None:
-        """From now on, the server tells what other clients change."""
+        """Subscribe to notifications of the changes that other clients make."""
         if not self.ended.settled:
             self.ask(rpc.HANDSHAKE_PROGRAM, rpc.HANDSHAKE_VERSION, handshake.TELL_CHANGES, b"", _ignore)
 
@@ -326,10 +335,10 @@ class Calls:
         self._calls[xid] = pending
         return xid
 
-    # --- the end -----------------------------------------------------------------------------------------------------
+    # --- closing ------------------------------------------------------------------------------------------------------
 
     def end(self, reason: str) -> None:
-        """Close the connection. First the owner is told, then every call on its way fails with ENOTCONN."""
+        """Close the connection, notify the owner, and then fail all in-flight and queued calls with ENOTCONN."""
         if self.ended.settled:
             return
         self.ended.resolve(reason)
@@ -341,10 +350,10 @@ class Calls:
         for pending in (*calls.values(), *(request[0] for request in waiting)):
             pending.reject(fail(errno.ENOTCONN, f"{self._owner.name}: {reason}"))
 
-    # --- time --------------------------------------------------------------------------------------------------------
+    # --- timeouts -----------------------------------------------------------------------------------------------------
 
     async def watch(self) -> None:
-        """Keep the time limits until the connection ends. One timer is enough: it is set for the earliest of them."""
+        """Enforce the timeouts until the connection ends, using one timer that is set to the earliest deadline."""
         while not self.ended.settled:
             with anyio.move_on_after(self._seconds_to_next_check()):
                 await self.ended
@@ -352,18 +361,18 @@ class Calls:
 
     @property
     def silent_seconds(self) -> float:
-        """How long the server has said nothing, though a call waits for its answer."""
+        """Seconds that the server has been silent while a call other than a blocking lock awaits its reply."""
         oldest = next((pending for pending in self._calls.values() if not pending.waits_for_lock), None)
         return 0.0 if oldest is None else self._now() - max(self._heard_at, oldest.sent_at)
 
     def _silent_since(self) -> float:
-        """Since when the server has been silent. FOREVER, which is never reached, if no call waits for an answer."""
+        """Return when the server's silence began, or `FOREVER` if no call is in flight or there is no ping timeout."""
         if not self._ping_timeout or not self._calls:
             return FOREVER
         return max(self._heard_at, next(iter(self._calls.values())).sent_at)
 
     def _seconds_to_next_check(self) -> float | None:
-        """Until the first limit of a call on its way, or of one that is sent right after this."""
+        """Return the seconds until the earliest deadline of any in-flight call, or of a call sent right now."""
         now = self._now()
         due = [now + limit for limit in (self._ping_timeout / 2, self._frame_timeout) if limit]
         since = self._silent_since()
@@ -380,7 +389,7 @@ class Calls:
         now = self._now()
         if self.connection is not None:
             unsent, self._unsent = self._unsent, self.connection.unsent
-            if self._unsent < unsent:  # the line is slow, but the server still takes bytes: it is alive
+            if self._unsent < unsent:  # the link is slow, but the server accepts data, so it is alive
                 self._heard_at = now
         since = self._silent_since()
         if now >= since + self._ping_timeout:
@@ -394,7 +403,7 @@ class Calls:
             self._give_up_calls(now - self._frame_timeout)
 
     def _give_up_calls(self, sent_before: float) -> None:
-        """Fail the calls that were sent too long ago. If their answers still come, they are dropped."""
+        """Fail the calls that have exceeded the frame timeout. Late replies to them are discarded."""
         overdue = [
             (xid, pending)
             for xid, pending in self._calls.items()
@@ -412,4 +421,4 @@ class Calls:
 
 
 def _ignore(reader: Reader) -> None:
-    """The answer to a ping has no content that matters: its arrival is the sign of life."""
+    """Discard a reply whose content does not matter. For a ping, its arrival shows that the server is alive."""

@@ -1,4 +1,4 @@
-"""TLS as the options of protocol/client and protocol/server ask for it. Both sides show a certificate."""
+"""TLS configuration for protocol/client and protocol/server. Both sides present a certificate."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ if TYPE_CHECKING:
     import ssl
 
 OWN_CERT, PRIVATE_KEY, CA_LIST = (f"/etc/ssl/glusterfs.{kind}" for kind in ("pem", "key", "ca"))
-"""Where GlusterFS looks for them."""
+"""The default paths that GlusterFS uses."""
 UNUSED = tuple(f"transport.socket.ssl-{name}" for name in ("cert-depth", "dh-param", "ec-curve"))
-"""Options of GlusterFS that OpenSSL's defaults make unnecessary."""
+"""GlusterFS options that OpenSSL's defaults make unnecessary."""
 SHOWN_PASSWORD = "the password goes over the network as it is: turn transport.socket.ssl-enabled on"
 
 
 def is_local(host: str) -> bool:
-    """Does a connection to that host, or to that unix socket, stay on this machine?"""
+    """Return whether a connection to this host or unix socket stays on the local machine."""
     return host.startswith(("/", "127.")) or host in ("localhost", "::1")
 
 
 def missing_files(own_cert: str, private_key: str, ca_list: str) -> list[str]:
-    """A warning for each file that is not there. Only the machine that uses a spec can have its certificates."""
+    """Return a warning for each missing file. It is no error: the spec may be meant for another machine."""
     files = {"ssl-own-cert": own_cert, "ssl-private-key": private_key, "ssl-ca-list": ca_list}
     found = []
     for option, path in files.items():
@@ -33,15 +33,15 @@ def missing_files(own_cert: str, private_key: str, ca_list: str) -> list[str]:
         except FileNotFoundError:
             found.append(f"there is no file {path} on this machine: correct transport.socket.{option}")
         except OSError:
-            pass  # the user who checks the spec need not be the one who opens it
+            pass  # the user who checks the spec may not be the one who opens it
     return found
 
 
 def tls_context(
     server: bool, own_cert: str, private_key: str, ca_list: str, ciphers: str | None = None, check_host: bool = True
 ) -> ssl.SSLContext:
-    """OSError names the file that cannot be used."""
-    import ssl  # here: it takes long, and few volumes need it
+    """Build the TLS context for a client or server. Raise an `OSError` that names any unusable file."""
+    import ssl  # imported late: it is slow to load, and few volumes use TLS
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -65,7 +65,7 @@ def tls_context(
 
 
 def _unusable(error: OSError, subject: str, option: str) -> OSError:
-    """SSLError is an OSError, too, with a number of its own in the place of an errno."""
+    """Return the error to raise for `error`. `SSLError` is an `OSError` whose number is not an errno."""
     import ssl
 
     if isinstance(error, ssl.SSLError):

@@ -1,10 +1,11 @@
-"""How GlusterFS says which names of a directory a copy has missed: one name with each xattrop.
+"""Translation between the GlusterFS and volgraph records of the directory entries that a replica missed.
 
-A brick of GlusterFS lists these names, and no more. A brick of volgraph keeps a record that also says which copy has
-missed each name, and what stood there (`graph/missed.py`). So both directions need a translation:
+GlusterFS sends one name with each xattrop, and its bricks store only the names. A volgraph brick keeps a journal that
+also records which replica missed each name and which object the name referred to (`graph/missed.py`). Each direction
+needs a translation:
 
-    one_name_a_call     a client of volgraph tells a brick of GlusterFS
-    AnnouncedNames      a client of GlusterFS tells a brick of volgraph
+    one_name_a_call     from a volgraph client to a GlusterFS brick
+    AnnouncedNames      from a GlusterFS client to a volgraph brick
 """
 
 from __future__ import annotations
@@ -23,12 +24,17 @@ from .wire.xdr import from_text, text
 
 CHANGED_NAME = "glusterfs.xattrop-entry-create"
 CHANGES_MAX = 4096
-"""How many changes of one client are remembered. For names that are not, a heal joins the listings of all copies."""
+"""Maximum number of in-progress changes tracked per client.
+
+For names that are not tracked, a heal merges the listings of all replicas.
+"""
 
 
 def one_name_a_call(call: Call, values: Mapping[str, bytes]) -> Iterator[tuple[Call, Mapping[str, bytes]]]:
-    """The xattrops to send in place of one that carries a record. Only the last one counts: a brick must know all names
-    before it blames a copy."""
+    """Split an xattrop that carries journal entries into one xattrop per name.
+
+    Only the last one changes the counters, because a brick must know all the names before it blames a replica.
+    """
     missed = unpack(call.asked(MISSED_KEY))
     names = list(dict.fromkeys(entry.name for entry in missed if entry.name and PART not in entry.name))
     nothing = {key: bytes(len(value)) for key, value in values.items()}
@@ -41,20 +47,21 @@ def one_name_a_call(call: Call, values: Mapping[str, bytes]) -> Iterator[tuple[C
 
 @define(eq=False)
 class AnnouncedNames:
-    """The names that one client of GlusterFS is about to change.
+    """The directory entries that one GlusterFS client is about to change.
 
-    The client sends an xattrop with the name before a change, and one without it after the change. Only the second one
-    blames the copies that missed the change. So the name is kept here in between.
+    The client sends an xattrop with the name before a change, and one without the name afterwards. Only the second
+    blames the replicas that missed the change, so the name is kept here in between.
     """
 
     _names: dict[tuple[Gfid, bytes], list[bytes]] = field(factory=dict)
-    """By directory and lock owner: each change has a lock owner of its own."""
+    """Keyed by directory and lock owner. Each change has its own lock owner."""
 
     def put_on_record(self, call: Call, target: Any, kind: XattropKind, values: Mapping[str, bytes]) -> Call:
-        """The call of an xattrop that has come in. If it blames copies, it now carries a record of the announced names.
+        """Return the call to use for an incoming xattrop. If it blames replicas, it journals the announced names.
 
-        Bricks take a record from the system alone, but replication counts as the user who makes the change. So such a
-        call becomes the system's. It changes nothing but replication's counters, which every user may change.
+        Bricks accept journal entries only from the system, but GlusterFS sends the xattrop as the user who makes the
+        change, so the returned call has uid 0. This is safe because the call changes only replication counters, which
+        every user may change.
         """
         name = call.asked(CHANGED_NAME)
         if name is None and not self._names:
@@ -67,7 +74,7 @@ class AnnouncedNames:
         counts = {key: COUNTERS.unpack(value) for key, value in values.items() if len(value) == COUNTERS.size}
         blamed = [key for key, counters in counts.items() if blames(key, values[key]) and max(counters) > 0]
         if not blamed and not any(min(counters) < 0 for counters in counts.values()):
-            return call  # the change has only begun
+            return call  # this is the pre-op
         names = self._names.pop(change, [])
         if not names or not blamed:
             return call

@@ -1,4 +1,4 @@
-"""protocol/client: sends each fop to a server. `wire/table.py` lists them."""
+"""protocol/client: sends each fop to a server. `wire/table.py` lists the fops."""
 
 from __future__ import annotations
 
@@ -97,20 +97,22 @@ P = ParamSpec("P")
 log = logging.getLogger("volgraph")
 
 NO_WAY_THERE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN)
-"""With these errors, too, no server has answered."""
+"""Errors other than `ConnectionError` and `TimeoutError` that mean that no server was reached."""
 REFUSED_SECONDS = 60.0
-"""How long a client that was refused waits before it asks again. A cluster changes whom it lets in while it runs: there
-the pauses begin short, and double up to this."""
+"""Delay before a client that was denied access retries.
+
+A cluster's access rules can change at run time, so for its bricks the delay starts short and doubles up to this value.
+"""
 ATTACH_SECONDS_MAX = 20.0
-"""How long connecting may take, and how long attaching may take."""
+"""Maximum timeout for connecting and, separately, for attaching."""
 ENTRY_BYTES_MAX = 4096
-"""Any one entry of a listing fits into so much."""
+"""A buffer size that fits any single directory entry."""
 AGAIN_SECONDS = 0.2
-"""After this time a server that was killed takes no connection any more."""
+"""Delay before a quick retry. It is long enough for a killed server to stop accepting connections."""
 REFUSED_CERTIFICATE = re.compile(r"TLS: \S+ alert (unknown ca|[a-z ]*certificate[a-z ]*)")
-"""As OpenSSL words what a server has answered."""
+"""OpenSSL's message for a server alert that rejects the client's certificate."""
 OF_CLUSTER = re.compile(r"([A-Za-z0-9_-]+)-client-[0-9]+")
-"""How glusterd names the clients of a volume."""
+"""The names that glusterd gives to a volume's client nodes."""
 
 
 def _found_no_server(error: Exception) -> bool:
@@ -207,13 +209,13 @@ class Client(Translator):
     _candidates: list[Candidate] = attrs.field(init=False)
     """The entries of `remote-host` in rotation. The first is in use, or being tried."""
     _attached: Calls | None = attrs.field(init=False, default=None)
-    """The connection, from the server's admission to its end."""
+    """The connection, from a successful attach until it ends."""
     _ready: Calls | None = attrs.field(init=False, default=None)
-    """The same connection while this node is up: the only time when fops are sent."""
+    """The same connection while this node is up. Fops are sent only then."""
     _remote_state: State = attrs.field(init=False, default=State.UNKNOWN)
-    """The state of the volume at the server. UNKNOWN: it is coming up."""
+    """The state of the volume on the server. UNKNOWN means that it is starting."""
     _reopened: bool = attrs.field(init=False, default=False)
-    """All fds are open again on this connection."""
+    """True once all fds have been reopened on this connection."""
     _fds: OpenFds = attrs.field(init=False)
     _forwarded: ForwardedLocks = attrs.field(init=False, factory=ForwardedLocks)
     _long_waits: LongWaits = attrs.field(init=False)
@@ -222,21 +224,21 @@ class Client(Translator):
     _attempts: int = attrs.field(init=False, default=0)
     _changes_wanted: bool = attrs.field(init=False, default=False)
     _refused: bool = attrs.field(init=False, default=False)
-    """The server has answered the last time, and has not let this client in."""
+    """True if the last failed attempt reached a server that did not admit this client."""
     _absent: bool = attrs.field(init=False, default=False)
-    """The last time no server ran there."""
+    """True if the last failed attempt found no running server."""
     _not_up_there: bool = attrs.field(init=False, default=False)
-    """The server has admitted this client, and the volume there is not up: its own servers may have yet to start."""
+    """True if this client is attached but the served volume is not up. Its own servers may not have started yet."""
     _correction: str = attrs.field(init=False, default="")
-    """What a person corrects in the spec before the server lets this client in."""
+    """What the operator must fix before the server admits this client."""
     _tried: Calls | None = attrs.field(init=False, default=None)
-    """The last connection, or attempt to connect."""
+    """The most recent connection or connection attempt."""
     _hangs: bool = attrs.field(init=False, default=False)
-    """The server has taken the last connection, and has not answered."""
+    """True if the server accepted the last connection but did not reply in time."""
     _was_let_in: bool = attrs.field(init=False, default=False)
-    """The server was there before: so its port is right."""
+    """True if this client has attached before, which shows that the port is correct."""
     _contents_taken: bool = attrs.field(init=False, default=False)
-    """The server's last word on a `mknod` with contents."""
+    """Whether the server accepted `mknod` with inline contents at the last attach."""
 
     remote: ClassVar[bool] = True
     children_allowed: ClassVar[tuple[int, int | None]] = (0, 0)
@@ -269,7 +271,7 @@ class Client(Translator):
 
     @property
     def _shows_password(self) -> bool:
-        """Does the password go over a network as it is?"""
+        """True if the password crosses the network unencrypted."""
         all_local = all(is_local(each.endpoint.host) for each in self._candidates)
         return self.password is not None and not self.ssl_enabled and not all_local
 
@@ -286,7 +288,7 @@ class Client(Translator):
     def _with_port(self, endpoint: Endpoint) -> Endpoint:
         return Endpoint(endpoint.host, endpoint.port or self.remote_port)
 
-    # --- life --------------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
         if self.ssl_enabled:
@@ -297,11 +299,12 @@ class Client(Translator):
         self._uuid = self.seams.new_gfid().text
 
     def notify(self, event: Event) -> None:
-        if isinstance(event, ParentUp) and not self._attempts:  # each parent sends this: the first one counts
+        if isinstance(event, ParentUp) and not self._attempts:  # every parent sends this; act on the first
             self._attempts = 1
             self.tasks.start_daemon(self._stay_connected())
         elif isinstance(event, ParentDown) and self._attached is not None:
-            self.tasks.start_guard(self._attached.watch())  # the daemon ends now, and a server may hang all the same
+            # the daemon exits now, but a hung server must still time out
+            self.tasks.start_guard(self._attached.watch())
         elif isinstance(event, ChangesWanted) and not self._changes_wanted:
             self._changes_wanted = True
             self._ask_for_changes()
@@ -337,7 +340,7 @@ class Client(Translator):
             self._go_down(reason)
             self._attempts += 1
             if self.graph.patient or self._correction:
-                self.graph.node_changed()  # the reason may be another one
+                self.graph.node_changed()  # the failure reason may have changed
             if self.state is State.UNKNOWN:
                 pause = 0.0
             elif self.graph.patient and self._candidates[0].may_start:
@@ -345,7 +348,7 @@ class Client(Translator):
             await self._next_candidate(pause)
 
     async def _next_candidate(self, pause: float) -> None:
-        """Rest the current server for `pause` seconds, and move to the one that is due first."""
+        """Back off from the current server for `pause` seconds, and switch to the one that is due first."""
         clock, rotated = self.seams.clock, [*self._candidates[1:], self._candidates[0]]
         now = clock.monotonic()
         rotated[-1].retry_at = now + pause
@@ -368,7 +371,7 @@ class Client(Translator):
         return self.state is State.DOWN and any(each.may_start for each in self._candidates)
 
     def _corrects(self, error: OSError) -> str:
-        """What a person does about the answer of a server; "" if the error says it, or nothing is known."""
+        """Return a hint for fixing this error, or "" if the error is self-explanatory or no fix is known."""
         found = OF_CLUSTER.fullmatch(self.name)
         volume = found[1] if found else "VOLUME"
         if error.strerror == NOT_RUNNING:
@@ -389,7 +392,7 @@ class Client(Translator):
         return ""
 
     def _corrects_login(self, reason: str) -> str:
-        """ "" if the reason names an option of the server: then that is to be changed."""
+        """Return a hint for a denied attach, or "" if `reason` already names the server option to change."""
         if "auth.addr." in reason:
             return ""
         if self.endpoint.port is None and (found := OF_CLUSTER.fullmatch(self.name)):
@@ -402,7 +405,7 @@ class Client(Translator):
         return f"give {self.name} a username and password {IN_SPEC} or allow this machine at the server"
 
     async def _connect_once(self) -> str:
-        """Connect, attach, and wait until the connection ends. Returns the reason for its end."""
+        """Connect, attach and wait until the connection ends. Return the reason why it ended."""
         limit = min(self.ping_timeout or ATTACH_SECONDS_MAX, ATTACH_SECONDS_MAX)
         if self._hurries:
             limit = min(limit, QUICK_SECONDS)
@@ -418,7 +421,7 @@ class Client(Translator):
         except BaseException:
             calls.end("not attached")
             raise
-        if calls.ended.settled:  # it ended before this task ran again
+        if calls.ended.settled:  # it ended before this task resumed
             self.connection_ended(calls, calls.ended.result())
             return calls.ended.result()
         note(self, silent=False)
@@ -429,7 +432,7 @@ class Client(Translator):
                 await calls.watch()
             if self._ready is None:
                 calls.end(f"{self.remote_subvolume} is coming up there")
-        await calls.watch()  # cancelled when the graph closes: the work still under way keeps its connection
+        await calls.watch()  # cancelled when the graph closes; the connection stays open for in-flight work
         note(self, silent=calls.fell_silent)
         return calls.ended.result()
 
@@ -441,10 +444,10 @@ class Client(Translator):
         return 2 * self._attempts <= self._first_attempts or is_silent(self)
 
     async def _reach_server(self) -> Calls:
-        """A connection to a server that speaks the file operations.
+        """Return a connection to a server that supports the fop program.
 
-        A server that is just being killed takes a connection and closes it, as one does that speaks TLS while this
-        client does not. So it is asked again: a dead one then takes none.
+        A server that is being killed accepts a connection and closes it, which looks like a TLS mismatch. In that case
+        retry once after a short delay: a dead server then refuses the connection.
         """
         try:
             return await self._try_server()
@@ -465,8 +468,11 @@ class Client(Translator):
         return self._tried
 
     def _attach_options(self) -> dict[str, str]:
-        """The server keeps fds and locks by process-uuid. So each connection needs a new one: with the last one, this
-        client would get the fds and locks of its last connection."""
+        """Return the options for the attach request.
+
+        The server keys fds and locks by process-uuid, so each connection needs a new one. Otherwise this client would
+        inherit the fds and locks of its previous connection.
+        """
         options = {
             "process-uuid": f"CTX_ID:{self._uuid}-GRAPH_ID:0-PID:{os.getpid():07}-HOST:volgraph"
             f"-PC_NAME:{self.name}-RECON_NO:-{self._attempts:05}",
@@ -492,21 +498,21 @@ class Client(Translator):
                 self.rise(ObjectsChanged(self))
 
     def _ask_for_changes(self) -> None:
-        """Let the server tell what others change. What they have changed before is not known here."""
+        """Subscribe to change notifications, and invalidate everything, because earlier changes are unknown."""
         if self._changes_wanted and self._attached is not None:
             if self._attached.limits.known:
                 self._attached.request_changes()
             self.rise(ObjectsChanged(self))
 
     async def _ask_for_signs_of_life(self) -> None:
-        """While changes are wanted, a connection that was cut must be noticed, also when no call is on its way."""
+        """Ping regularly, so that a subscriber notices a broken connection even when no call is in flight."""
         while True:
             await self.seams.clock.sleep(self.ping_timeout / 2)
             if self._attached is not None:
                 self._attached.ping()
 
     def called_back(self, procedure: int, reader: Reader) -> None:
-        """The server sends news. Kinds that are not known here are ignored."""
+        """Handle a callback from the server. Unknown callbacks are ignored."""
         if procedure in (handshake.CHILD_UP, handshake.CHILD_DOWN):
             self._set_remote_state(State.UP if procedure == handshake.CHILD_UP else State.DOWN)
             if self._remote_state is State.DOWN:
@@ -523,24 +529,24 @@ class Client(Translator):
 
     @property
     def server(self) -> str:
-        """Its host and port, for people: one host may have several servers."""
+        """The server's host and port, for messages. One host may run several servers."""
         return str(self.endpoint)
 
     @property
     def _place(self) -> str:
-        """A brick of a cluster as `gluster volume info` names it, `nas:/bricks/photos1`; else the server."""
+        """The name of a cluster's brick as in `gluster volume info` (`nas:/bricks/photos1`), or else `server`."""
         is_brick = self.endpoint.port is None and self.remote_subvolume.startswith("/")
         return f"{self.endpoint.host}:{self.remote_subvolume}" if is_brick else self.server
 
     @property
     def _cluster_volume(self) -> str:
-        """The volume of a GlusterFS cluster that this is a brick of; "" for any other server."""
+        """The GlusterFS volume that this brick belongs to, or "" if the server is not a brick of a cluster."""
         found = OF_CLUSTER.fullmatch(self.name) if self.endpoint.port is None else None
         return found[1] if found else ""
 
     @property
     def replaced_by_glusterd(self) -> str:
-        """For a brick of a cluster, the command that puts another in its place; else ""."""
+        """The command that replaces this brick in its GlusterFS cluster, or "" for any other server."""
         volume = self._cluster_volume
         return volume and f"gluster volume replace-brick {volume} {shlex.quote(self._place)} HOST:/NEW commit force"
 
@@ -550,7 +556,7 @@ class Client(Translator):
 
     @property
     def way_back(self) -> str:
-        if self._refused or self._attached is not None:  # the server runs, and `down_reason` says what it lacks
+        if self._refused or self._attached is not None:  # the server is running, and `down_reason` explains the failure
             return self._correction
         hangs = self._hangs or self._is_kept_waiting
         if hangs and (volume := self._cluster_volume):
@@ -569,7 +575,10 @@ class Client(Translator):
 
     @property
     def _is_kept_waiting(self) -> bool:
-        """The server has taken the first connection, and whoever asks has given up before this client does."""
+        """True if the server has accepted the initial connection but this node's state is still unknown.
+
+        Callers ask after they have stopped waiting, which can be before this client times out.
+        """
         tried = self._tried
         return self.state is State.UNKNOWN and tried is not None and tried.connection is not None
 
@@ -577,8 +586,10 @@ class Client(Translator):
         self._remote_state = state
 
     def _tell_parents(self) -> None:
-        """Tell the parents whether this node is up, once all fds are open again. While the volume at the server is
-        coming up, the parents hear nothing: opening the graph then waits for it."""
+        """Report to the parents whether this node is up, once all fds have been reopened.
+
+        Nothing is reported while the served volume is starting, so opening the graph waits for it.
+        """
         if not self._reopened:
             return
         self._not_up_there = self._remote_state is not State.UP
@@ -619,7 +630,7 @@ class Client(Translator):
     def relay(
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
-        """Every fop that has no method of its own below."""
+        """Send any fop that has no method of its own in this class."""
         procedure = BY_FOP.get(fop.__name__)
         if procedure is None:
             raise fail(errno.EOPNOTSUPP, f"{self.name}: {fop.__name__}")
@@ -636,7 +647,7 @@ class Client(Translator):
         return pending
 
     def send_now(self) -> None:
-        """Send the messages that are held back, if the connection is one that holds any."""
+        """Flush the messages that the connection is holding back, if it holds any back."""
         send = getattr(self._ready and self._ready.connection, "send_now", None)
         if send is not None:
             send()
@@ -647,7 +658,7 @@ class Client(Translator):
 
     @property
     def server_heals(self) -> bool | None:
-        """Whether there is anything behind the server to heal on request. None: an older volgraph, which cannot."""
+        """Whether the server has anything to heal on request. None for an older volgraph server, which cannot."""
         return self._ready is not None and self._ready.limits.known and self._ready.limits.heals
 
     @property
@@ -666,7 +677,7 @@ class Client(Translator):
         return self._ready.glances(call, wire_owner(call), paths)
 
     def lookup_along(self, call: Call, way: Way) -> Awaitable[LookedUp]:
-        """One message, if the server understands it."""
+        """Look up a path with its path hint, in one message if the server supports that."""
         if self._ready is None or self._ready.connection is None or len(way) < 2:
             return look_along(self, call, way)
         if not self._ready.limits.ways or len(way) > PLACES_MAX:
@@ -675,12 +686,15 @@ class Client(Translator):
 
     @property
     def whole_files(self) -> bool:
-        """What the server has said last: a mirror need not work in another way while one of its servers is away."""
+        """Whether the server accepts inline contents, as of the last attach.
+
+        The value persists while the server is offline, so that a mirror does not have to switch modes.
+        """
         return self._contents_taken
 
     @property
     def health(self) -> str:
-        """As that of a brick: the state, then warnings after commas."""
+        """The state followed by comma-separated warnings, in the same format as a brick's."""
         is_old = self._ready is not None and self._ready.limits.first_release
         return ", ".join([self.state.value, *[FIRST_RELEASE] * is_old])
 
@@ -689,7 +703,10 @@ class Client(Translator):
         return self._ready is not None and self._ready.limits.chain
 
     def chain(self, steps: Sequence[Step]) -> Awaitable[Sequence[Outcome[Any]]]:
-        """See `Chaining`. Only for callers of this graph itself: locks of its own clients are followed one by one."""
+        """Send a compound request (see `Chaining`).
+
+        Only callers within this graph may use it, because the locks of served clients must be tracked individually.
+        """
         if self._ready is None:
             raise fail(errno.ENOTCONN, f"{self.name}: {self.down_reason or 'not connected yet'}")
         call: Call = steps[0][1][0]
@@ -697,7 +714,7 @@ class Client(Translator):
         return self._ready.chain(self, call, wire_owner(call), steps, self._fds.number)
 
     def _follow_lock(self, procedure: Procedure, call: Call, args: Sequence[Any], pending: Pending) -> None:
-        """Remember locks that a reconnect loses, and those to release when a client of this graph leaves."""
+        """Track the locks that a reconnect loses, and those to release when a served client disconnects."""
         if pending.waits_for_lock:
             self._long_waits.follow(procedure.fop, args, pending)
         if procedure.fop == "lk" and args[1] != LockCommand.GET:
@@ -725,7 +742,7 @@ class Client(Translator):
     def _opening(
         self, fd: Fd, gfid: Gfid, flags: int, is_dir: bool, procedure: Procedure, call: Call, *args: Any
     ) -> ReplyFuture[Any]:
-        """Send an open. The fd is anonymous until the answer brings its number."""
+        """Send an open, opendir or create. The fd is anonymous until the reply supplies its number."""
         if self._ready is not None and len(self._fds) >= self._ready.limits.open_fds:
             most = self._ready.limits.open_fds
             raise fail(errno.EMFILE, f"{self.name}: the server keeps {most} files open for one client")
@@ -750,7 +767,7 @@ class Client(Translator):
         return future
 
     def flush(self, call: Call, fd: Fd) -> Awaitable[Acknowledged]:
-        """Not sent if it could only release locks, and this client has never asked for one."""
+        """Send a flush, unless it could only release fcntl locks and this client has never requested one."""
         if not self._fds.ever_locked and self._serves_a_brick and self._fds.number(fd) != ANONYMOUS:
             return ReadyReply(Acknowledged())
         pending = self._wind(BY_FOP["flush"], call, fd)
@@ -759,7 +776,7 @@ class Client(Translator):
 
     @property
     def _serves_a_brick(self) -> bool:
-        """True if the server is up and has nothing to write back. Of GlusterFS that is known only in a cluster."""
+        """True if the server is up and has nothing to write back. For GlusterFS, only a cluster's bricks qualify."""
         if self._ready is None or self._ready.limits.known:
             return self._ready is not None and self._ready.limits.flush_only_unlocks
         return bool(self._cluster_volume)
@@ -784,11 +801,14 @@ class Client(Translator):
         return self._listing(BY_FOP["readdirp"], call, fd, size, offset)
 
     def _listing(self, procedure: Procedure, call: Call, fd: Fd, size: int, offset: int) -> ReplyFuture[Entries]:
-        """One part of a listing, without `.` and `..`, which GlusterFS sends. If a part has no other names, the next
-        one is asked for: an empty part would look like the end. It is also what a brick of GlusterFS answers if `size`
-        has no room for the next name. Then that one is asked for with more room.
+        """Read one page of a directory listing, without the `.` and `..` entries that GlusterFS sends.
 
-        No part is asked for ahead: its attributes would be older than the caller's question."""
+        An empty page would look like the end of the listing, so if a page has no other entries, request the next one. A
+        GlusterFS brick also returns an empty page if the next entry does not fit in `size`; retry with a larger size
+        then.
+
+        Pages are never prefetched, because their attributes would predate the caller's request.
+        """
         future: ReplyFuture[Entries] = ReplyFuture()
 
         def ask(size: int, offset: int) -> None:
@@ -811,7 +831,7 @@ class Client(Translator):
         return future
 
     def fgetxattr(self, call: Call, fd: Fd, name: str | None) -> Awaitable[Xattrs]:
-        """Shows no more than getxattr, also of a brick of GlusterFS."""
+        """Get xattrs of an open file, hiding the keys that a GlusterFS brick hides from getxattr."""
         if self._ready is not None and not self._ready.limits.known:
             if not name:
                 return without_unlisted(self._wind(BY_FOP["fgetxattr"], call, fd, name))
@@ -833,7 +853,7 @@ class Client(Translator):
         return self._wind(BY_FOP["fsetattr"], call, fd, self._with_own_time(new))
 
     def _with_own_time(self, new: NewAttributes) -> NewAttributes:
-        """Put this client's time in place of "now": a brick of GlusterFS takes the time from the sender."""
+        """Replace `NOW_NS` with this client's time, because a GlusterFS brick takes the time from the sender."""
         if NOW_NS not in (new.atime_ns, new.mtime_ns, new.ctime_ns):
             return new
         now = self.seams.clock.time_ns()

@@ -1,4 +1,4 @@
-"""A node whose child can be exchanged for another one, while programs have files open and locked."""
+"""A node whose child can be replaced while applications have files open and locked."""
 
 from __future__ import annotations
 
@@ -43,30 +43,30 @@ log = logging.getLogger("volgraph")
 
 OPENING = frozenset(("open", "create", "opendir"))
 ONCE = os.O_CREAT | os.O_EXCL | os.O_TRUNC
-"""Flags of open that have done their work."""
+"""Open flags that must not take effect again when a file is reopened."""
 DRAIN_SECONDS = 10.0
-"""How long calls that have begun may take. Then they fail with ENOTCONN."""
+"""How long in-flight calls may take before the child is replaced. After that they fail with ENOTCONN."""
 LOCKING_SECONDS = 3.0
-"""How long a server may take to notice that the old connection has ended, and its locks with it."""
+"""How long a server may take to notice that the old connection has ended and release its locks."""
 
 
 @attrs.define(eq=False, repr=False, on_setattr=attrs.setters.NO_OP)
 class Exchange(Translator):
-    """Every fop goes to the present child, and is counted until it is answered."""
+    """Forwards every fop to the current child and counts the calls in flight."""
 
     exchanges_child: ClassVar[bool] = True
 
     _under_way: int = attrs.field(init=False, default=0)
     _idle: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
-    """Settled when no call is under way."""
+    """Settled when no call is in flight."""
     _no_calls: ReplyFuture[None] | None = attrs.field(init=False, default=None)
-    """While the child is exchanged, every call waits for this."""
+    """Set while the child is being replaced. Every call waits for it."""
     _no_changes: ReplyFuture[None] | None = attrs.field(init=False, default=None)
-    """Changes wait for this one: the present child must not make them."""
+    """Set while the current child must not make changes. Modifying fops wait for it."""
     _fds: dict[Fd, int] = attrs.field(init=False, factory=dict)
     """Open files and directories, with their flags."""
     _lost: dict[Fd, int] = attrs.field(init=False, factory=dict)
-    """Those that are not open below the new child, with the errno that callers get."""
+    """The fds that could not be reopened on the new child, with the errno that their callers get."""
     _locks: FdLocks = attrs.field(init=False, factory=FdLocks)
     _changes_wanted: bool = attrs.field(init=False, default=False)
 
@@ -91,7 +91,7 @@ class Exchange(Translator):
         return reply
 
     async def _turn(self, name: str, args: Any) -> None:
-        """Wait until the call may go to the child. EBADFD ENOTCONN ESTALE: its fd is lost."""
+        """Wait until the call may be sent to the child. Raise EBADFD, ENOTCONN or ESTALE if its fd is lost."""
         while self._no_calls is not None or (self._no_changes is not None and name in CHANGING_FOPS):
             await (self._no_calls or self._no_changes)  # type: ignore[misc]
         if self._lost:
@@ -106,8 +106,10 @@ class Exchange(Translator):
         return self._through("lookup_along", (call, way), {})
 
     async def lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Locked:
-        """Not counted: a program may wait for a lock for hours. If the child is exchanged meanwhile, it waits below the
-        new one."""
+        """Forward an fcntl lock request, and retry it on the new child if the child is replaced in the meantime.
+
+        The call is not counted as in flight, because an application may wait hours for a lock.
+        """
         while True:
             await self._turn("lk", (fd,))
             child = self.child
@@ -138,16 +140,16 @@ class Exchange(Translator):
         self._locks.disconnected(client)
         super().disconnect(client)
 
-    # --- the exchange ------------------------------------------------------------------------------------------------
+    # --- replacing the child ------------------------------------------------------------------------------------------
 
     def notify(self, event: Event) -> None:
         if event.rises and event.source is not self.child:
-            return  # the old child ends, or the new one begins
+            return  # from the old child stopping or the new one starting
         self._changes_wanted |= isinstance(event, ChangesWanted)
         super().notify(event)
 
     async def _exchange(self, new: Translator) -> None:
-        """Use another top, which is up, in the place of the child. No call sees both."""
+        """Replace the child with `new`, which must be up. No call uses both."""
         graph, old = self.graph, self.child
         assert isinstance(graph, Graph)
         self._no_calls = ReplyFuture()
@@ -173,7 +175,7 @@ class Exchange(Translator):
         self.rise(ObjectsChanged(self))
 
     async def _open_below(self, new: Translator, fd: Fd, flags: int) -> None:
-        """The place in a listing means nothing below another child: whoever reads a directory begins again."""
+        """Reopen an fd on the new child. A directory fd is lost, because its offsets are not valid there."""
         if fd.is_dir:
             self._lost[fd] = errno.ENOTCONN
         elif fd not in self._lost:
@@ -181,12 +183,12 @@ class Exchange(Translator):
                 await new.open(Call(pid=-1, attributes=False), Loc(fd.gfid), flags & ~ONCE, fd)
             except OSError as error:
                 self._lost[fd] = error.errno or errno.EIO
-            if fd not in self._fds:  # closed meanwhile
+            if fd not in self._fds:  # closed in the meantime
                 self._lost.pop(fd, None)
                 new.release(fd)
 
     async def _lock_again(self) -> None:
-        """EBADFD from then on for a file whose lock another client has got meanwhile."""
+        """Reacquire the fcntl locks. If another client has taken one, its fd fails with EBADFD from then on."""
         deadline = self.seams.clock.monotonic() + LOCKING_SECONDS
         for lock in self._locks:
             while lock.fd not in self._lost:

@@ -1,7 +1,7 @@
-"""Locks that protocol/client takes at its server for other clients: those that its own graph serves.
+"""Locks that protocol/client takes on behalf of the clients that its own graph serves.
 
-The server releases all locks of a connection when the connection ends. If one of the served clients leaves, the
-connection stays. Then the locks of that client are released here one by one, and its waiting requests are withdrawn.
+The server releases all locks of a connection when the connection ends. When a served client disconnects, however, this
+connection stays open, so that client's locks are released individually and its blocked requests are withdrawn.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from .wire.procedures import ANONYMOUS, BY_FOP, Procedure
 
 Send = Callable[[Procedure, Call, Sequence[Any]], None]
 EVERY_TIME = 1 << 30
-"""More often than any lock is taken."""
+"""Larger than any real lock count. Subtracting it clears the count."""
 Key = tuple[Any, ...]
 
 
@@ -33,22 +33,25 @@ class ForwardedLock:
 
 
 class ForwardedLocks:
-    """The locks of all served clients."""
+    """The forwarded locks of all served clients."""
 
     def __init__(self) -> None:
         self._by_client: dict[str, dict[Key, ForwardedLock]] = {}
         self._waiting: dict[str, dict[Pending, ForwardedLock]] = {}
-        """Requests for fcntl locks, each with the call that withdraws it. An unlock of everything would not do: the
-        lock owner may hold other locks."""
+        """Blocked fcntl lock requests, each with the call that withdraws it.
+
+        Unlocking the whole file would be wrong, because the lock owner may hold other locks.
+        """
 
     def follow(self, procedure: Procedure, call: Call, args: Sequence[Any], pending: Pending, send: Send) -> None:
-        """Follow a lock fop that was just sent for a served client."""
+        """Track a lock fop that was just sent on behalf of a served client."""
         key, lock, change = _understood(procedure, call, args)
         if change < 0:
             self._released(call.client, key, -change)
         elif change:
             locks = self._by_client.setdefault(call.client, {})
-            locks.setdefault(key, lock).count += 1  # before it is granted: a waiting one is withdrawn in the same way
+            # counted before the grant: the same unlock withdraws a blocked request
+            locks.setdefault(key, lock).count += 1
             if procedure.fop == "lk" and args[1] == LockCommand.WAIT:
                 flock: Flock = args[2]
                 unlock = (args[0], LockCommand.SET, Flock(LockType.UNLOCK, flock.start, flock.length))
@@ -62,7 +65,7 @@ class ForwardedLocks:
                 except OSError:
                     self._released(call.client, key, 1)
                 else:
-                    if key not in self._by_client.get(call.client, {}):  # granted after its client had gone
+                    if key not in self._by_client.get(call.client, {}):  # granted after its client disconnected
                         send(lock.unlock, lock.call, lock.args)
 
             pending.when_settled(settled)
@@ -84,7 +87,7 @@ class ForwardedLocks:
             del self._waiting[client]
 
     def holders(self, gfid: Gfid, domain: str, name: bytes | None) -> list[str]:
-        """The served clients that hold, or wait for, an inodelk (`name` is None) or an entrylk of an object."""
+        """Return the served clients that hold or await an object's inodelk (`name` is None) or entrylk."""
         kind = "inodelk" if name is None else "entrylk"
         return [
             client
@@ -93,7 +96,7 @@ class ForwardedLocks:
         ]
 
     def client_gone(self, client: str, send: Send) -> None:
-        """Release what a served client has locked, and withdraw what it waits for."""
+        """Withdraw a served client's blocked requests and release its locks."""
         for request in list(self._waiting.pop(client, {}).values()):
             send(request.unlock, request.call, request.args)
         for lock in self._by_client.pop(client, {}).values():
@@ -101,13 +104,13 @@ class ForwardedLocks:
                 send(lock.unlock, lock.call, lock.args)
 
     def clear(self) -> None:
-        """The connection has ended: the server has released every lock."""
+        """Forget all locks. The server released them when the connection ended."""
         self._by_client.clear()
         self._waiting.clear()
 
 
 def _understood(procedure: Procedure, call: Call, args: Sequence[Any]) -> tuple[Key, ForwardedLock, int]:
-    """(what is locked, how it is released, how many locks this call adds: fewer than 0 for an unlock)"""
+    """Return the lock's key, the call that releases it, and the change in its count (negative for an unlock)."""
     call = call.with_xdata(None)
     key: Key
     if procedure.fop == "lk":
@@ -119,7 +122,7 @@ def _understood(procedure: Procedure, call: Call, args: Sequence[Any]) -> tuple[
         if flock.type != LockType.UNLOCK:
             return key, lock, 1
         whole = (flock.start, flock.length) == (0, 0)
-        return key, lock, -EVERY_TIME if whole else 0  # after the unlock of a part, other parts may be locked
+        return key, lock, -EVERY_TIME if whole else 0  # after a partial unlock, other ranges may still be locked
     if procedure.fop in ("inodelk", "finodelk"):
         domain, where, _, flock = args
         key = "inodelk", domain, where.gfid, flock.start, flock.length, call.lk_owner
@@ -133,5 +136,5 @@ def _understood(procedure: Procedure, call: Call, args: Sequence[Any]) -> tuple[
 
 
 def anonymous(fd: object) -> int:
-    """The number under which an unlock is sent. It needs no open fd, and the fd may be closed by now."""
+    """Return the fd number for an unlock. An unlock needs no open fd, and the fd may already be closed."""
     return ANONYMOUS

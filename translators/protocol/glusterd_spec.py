@@ -1,4 +1,4 @@
-"""The spec of a volume as glusterd makes it: what it leaves out, and what no server may ask of its client."""
+"""Validation of fetched specs, and the defaults that a spec from glusterd omits."""
 
 from __future__ import annotations
 
@@ -7,12 +7,11 @@ import attrs
 from volgraph.volspec import Option, Problem, Spec, SpecError, Volume, Word
 
 NOT_FROM_AFAR = frozenset(("storage/posix", "protocol/server"))
-"""Types that a fetched spec may not use. With them a server could choose a directory of this machine to be used, or to
-be served."""
+"""Types that a fetched spec may not use, because they would let a server access or export a local directory."""
 
 
 def refuse_local_types(spec: Spec, source: str) -> None:
-    """SpecError: a server has sent a type that it may not choose."""
+    """Raise `SpecError` if a fetched spec uses a type in `NOT_FROM_AFAR`."""
     refused = [volume for volume in spec.volumes.values() if volume.type.text in NOT_FROM_AFAR]
     if refused:
         hint = "save the spec, read it, and open the file"
@@ -23,12 +22,12 @@ def refuse_local_types(spec: Spec, source: str) -> None:
 
 
 def complete(spec: Spec, host: str) -> None:
-    """Add the options that a spec from glusterd leaves out.
+    """Add the options that a spec from glusterd omits.
 
-    - A client without a host connects to the one that handed out the spec.
-    - An afr takes every brick. glusterd starts none on a disk that is not its own, and marks each one that it adds or
-      replaces as to be healed. An afr that checked the bricks, too, would keep these out until a person accepts them,
-      and could not begin while one is down.
+    - A client without a host connects to the host that supplied the spec.
+    - An afr accepts every brick. glusterd never starts a brick on the wrong disk, and it flags each brick that it adds
+      or replaces for healing. An afr that also checked membership would quarantine those bricks until the operator
+      accepted them, and could not start while one is down.
     """
     spec.volumes.update({name: _completed(volume, host) for name, volume in spec.volumes.items()})
 

@@ -1,4 +1,4 @@
-"""Healers of GlusterFS give some fops a meaning of their own. Here these become fops that every translator knows."""
+"""Translation of the fops to which GlusterFS healers give a special meaning into ordinary fops."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ Special = Callable[[Translator, Call, Sequence[Any]], Awaitable[Any] | None]
 INTERNAL = "glusterfs-internal-fop"
 AFR = "trusted.afr."
 OURS = ".volgraph-"
-"""Part of the keys that only volgraph uses."""
+"""A substring of the keys that only volgraph uses."""
 COUNTERS = struct.Struct(">3i")
-"""What an xattrop adds to the counters for data, metadata and entries of one copy."""
+"""An xattrop's increments to the data, metadata and entry counters of one replica."""
 
 
 def _removexattr(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[Any] | None:
@@ -28,7 +28,7 @@ def _fremovexattr(volume: Translator, call: Call, args: Sequence[Any]) -> Awaita
 
 
 async def _remove_all(remove: Callable[..., Awaitable[Any]], call: Call, target: Any) -> Acknowledged:
-    """A removexattr without a name removes the attributes that xdata names. One that is gone already is no error."""
+    """Remove the xattrs that xdata names, as a removexattr without a name requests. Missing ones are ignored."""
     for name in call.xdata or ():
         try:
             await remove(call.with_xdata(None), target, name)
@@ -43,7 +43,7 @@ def _mknod(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[Any
 
 
 async def _make_or_link(volume: Translator, call: Call, loc: Loc, args: Sequence[Any]) -> Any:
-    """Make an object. If it exists, give it one more name: a healer may see the new name of a renamed object first."""
+    """Create an object, or link to it if it exists: a healer may reach the new name of a renamed object first."""
     try:
         return await volume.mknod(call, *args)
     except FileExistsError:
@@ -54,10 +54,10 @@ async def _make_or_link(volume: Translator, call: Call, loc: Loc, args: Sequence
 
 
 def _xattrop(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[Any] | None:
-    """Blame for some names becomes blame for all names of the directory.
+    """Widen blame for individual entries to blame for the whole directory.
 
-    For some names, healers of GlusterFS look only at those that the brick lists (granular entry heal). A brick of
-    volgraph shows them no such list, so they would heal none.
+    With blame for individual entries, GlusterFS healers examine only the entries that the brick lists (granular entry
+    heal). A volgraph brick exposes no such list, so they would heal nothing.
     """
     loc, kind, values = args
     if kind != XattropKind.ADD_ARRAY or not any(key.startswith(AFR) for key in values):
@@ -66,7 +66,7 @@ def _xattrop(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[A
 
 
 def blames(key: str, value: bytes) -> bool:
-    """Does this key count what a copy has missed?"""
+    """Return whether this xattr is a pending counter, which counts the changes that a replica missed."""
     return key.startswith(AFR) and not key.endswith("dirty") and OURS not in key and len(value) == COUNTERS.size
 
 
@@ -83,4 +83,4 @@ HEALER_FOPS: dict[str, Special] = {
     "mknod": _mknod,
     "xattrop": _xattrop,
 }
-"""By fop. Each function returns None where the call is an ordinary one."""
+"""Handlers by fop. Each returns None for an ordinary call."""

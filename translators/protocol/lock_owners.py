@@ -1,8 +1,8 @@
 """The lock owner that protocol/client sends to its server.
 
-For the server, everything on one connection comes from one client. But a graph that serves clients of its own forwards
-all of their calls through one connection, and two of them may use the same lock owner. So the owner that is sent
-depends on the client, too. Otherwise one client could take, or release, the lock of the other.
+The server treats everything on one connection as coming from one client. But a graph that serves clients of its own
+forwards all their calls over one connection, and two of them may use the same lock owner. The owner on the wire
+therefore also depends on the client. Otherwise one client could acquire or release another's lock.
 """
 
 from __future__ import annotations
@@ -19,8 +19,7 @@ DIGEST_BYTES = 16
 
 
 def wire_owner(call: Call) -> bytes:
-    """The caller's own lock owner. A digest of client and lock owner for a forwarded call, and for an owner that is too
-    long."""
+    """Return the caller's lock owner, or a digest of client and owner for a forwarded call or an overlong owner."""
     owner = call.lk_owner or lock_owner(call)
     if not call.client and len(owner) <= OWNER_BYTES_MAX:
         return owner

@@ -1,9 +1,10 @@
-"""Tells a person when a program has waited long for a lock that another client holds.
+"""Warnings about long waits for a lock that another client holds.
 
-A client that is stopped keeps its connection, and so its locks: the system answers for it. The server must not take
-them away, as the client may go on with its change at any time. The protocol does not tell who holds a lock.
+A suspended client keeps its connection, and therefore its locks, because its kernel keeps the connection alive. The
+server must not revoke the locks, since the client may resume its change at any time. The protocol does not reveal who
+holds a lock.
 
-Locks of applications are left out: a program may hold these as long as it likes.
+Application (fcntl) locks are not watched, because an application may hold them for as long as it likes.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ log = logging.getLogger("volgraph")
 
 LONG_SECONDS = 3.0
 AGAIN_SECONDS = 60.0
-"""A program that waits again and again says so only that often."""
+"""Minimum interval between warnings."""
 ADVICE = (
     "if a program that uses the volume is stopped (Ctrl-Z, a debugger), here or on another machine, let it go on (fg,"
     " kill -CONT) or end it; one that blocks its event loop after a change needs the option eager-entry-lock off"
@@ -33,18 +34,18 @@ IN_A_CLUSTER = "; or GlusterFS is moving the file: gluster volume status VOLUME 
 
 @define(eq=False)
 class LongWaits:
-    """Those of one client."""
+    """Watches the blocking lock requests of one client."""
 
     client: Translator
     server: str
     in_cluster: bool = False
     _waiting: dict[Pending, tuple[float, str]] = field(init=False, factory=dict)
-    """The requests that no warning has named yet, the oldest first: since when each waits, and for what."""
+    """Requests that no warning has covered yet, oldest first, each with its start time and what it waits for."""
     _watching: bool = field(init=False, default=False)
     _told_at: float = field(init=False, default=-math.inf)
 
     def follow(self, fop: str, args: Sequence[Any], request: Pending) -> None:
-        """To be called with each request that waits until a lock is free."""
+        """Watch a request. Call this for every blocking lock request."""
         if fop == "lk":
             return
         self._waiting[request] = request.sent_at, _subject(fop, args)
@@ -71,7 +72,7 @@ class LongWaits:
 
 
 def _subject(fop: str, args: Sequence[Any]) -> str:
-    """What is locked, for people. The arguments begin with the domain, the object, and for entry locks the name."""
+    """Describe the locked object for a warning. `args` starts with the domain, the object and any entry name."""
     if fop in ("entrylk", "fentrylk"):
         return f"the name {os.fsdecode(args[2])!r}" if args[2] else "a directory"
     return "a file or directory"

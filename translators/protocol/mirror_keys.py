@@ -1,8 +1,8 @@
-"""The extended attributes of a mirror that has a GlusterFS volume as one of its copies.
+"""Renaming of a mirror's xattrs when one of its replicas is a GlusterFS volume.
 
-GlusterFS takes every `trusted.afr.*` for a mark of its own. Its healer does not copy them to a new brick, and its
-rebalance drops them. The mirror would forget what its other copies have missed, and take the volume for a new disk. So
-on the bricks `trusted.afr.KEY` is `trusted.volgraph-above.KEY`, which GlusterFS copies like any other attribute.
+GlusterFS treats every `trusted.afr.*` xattr as its own. Its healer does not copy them to a new brick, and its rebalance
+drops them. The mirror would then forget what its other replicas have missed and mistake the volume for a new brick. So
+`trusted.afr.KEY` is stored on the bricks as `trusted.volgraph-above.KEY`, which GlusterFS copies like any other xattr.
 """
 
 from __future__ import annotations
@@ -18,12 +18,14 @@ V = TypeVar("V")
 
 ON_BRICKS = "trusted.volgraph-above."
 WITH_KEYS = frozenset(f"{f}{fop}" for f in ("", "f") for fop in ("getxattr", "setxattr", "removexattr", "xattrop"))
-"""The fops whose arguments name attributes."""
+"""The fops whose arguments contain xattr names."""
 
 
 def for_bricks(fop: str, value: Any) -> Any:
-    """An argument of a fop, with the names that the bricks use. The caller's own is not changed: a mirror gives the
-    same call to all its copies."""
+    """Return a fop argument with its xattr names translated for the bricks.
+
+    The original is not modified, because a mirror passes the same call to all its replicas.
+    """
     if isinstance(value, Call):
         renames = value.xdata and any(key.startswith(AFR_PREFIX) for key in value.xdata)
         return value.with_xdata(_below(value.xdata or {})) if renames else value
@@ -33,7 +35,7 @@ def for_bricks(fop: str, value: Any) -> Any:
 
 
 def for_mirror(reply: Any) -> None:
-    """Put the mirror's names into a reply."""
+    """Translate the xattr names in a reply back to the mirror's, in place."""
     parts: list[Any] = [reply, *reply.entries] if isinstance(reply, Entries) else [reply]
     for each in parts:
         if each.xdata:
@@ -55,5 +57,5 @@ def _below(values: Mapping[str, V]) -> dict[str, V]:
 
 
 def _above(values: Mapping[str, V]) -> dict[str, V]:
-    """The volume's own marks are left out: their names may be the same."""
+    """Translate keys back to the mirror's names. Drop the volume's own changelog, whose keys could collide."""
     return {_key_above(key): value for key, value in values.items() if not key.startswith(AFR_PREFIX)}

@@ -1,12 +1,12 @@
-"""A served mirror can be one copy of a client's own mirror: here the server keeps the names of the two apart.
+"""Server-side renaming that lets a served mirror be one replica of a client's mirror.
 
-An afr keeps its changelog in extended attributes, and its locks in a domain. Translators above it must not use these
-names. Within one graph the names differ. But a client does not know what is behind its server: both mirrors use
-`trusted.afr.dirty` by default, and mirrors and their copies often have the same names.
+An afr keeps its changelog in xattrs and its locks in a lock domain. Translators above it must not use the same names.
+Within one graph the names differ, but a client does not know what is behind its server: both mirrors use
+`trusted.afr.dirty` by default, and mirrors and their replicas often have the same names.
 
-So the server renames what a client sends if a served afr uses that name itself: `trusted.afr.dirty` of the client is
-`trusted.afr.above.dirty` in the volume. A name that another server on the way has renamed already gets one more
-`above.`, so that two names never become one.
+The server therefore renames any name from a client that a served afr also uses: the client's `trusted.afr.dirty`
+becomes `trusted.afr.above.dirty` in the volume. A name that an intermediate server has already renamed gets another
+`above.`, so distinct names never collide.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ V = TypeVar("V")
 AFR = "trusted.afr."
 ABOVE = "above."
 LEVELS_MAX = 16
-"""How many mirrors may be stacked on each other, with a server between each two."""
+"""Maximum number of stacked mirrors with a server between each pair."""
 
 
 @frozen
 class NestedNames:
-    """The names of the served afrs, and what a client's own ones become there.
+    """The mapping between a client's xattr keys and lock domains and those used in the served volume.
 
-    `keys` and `domains` tell whether a served afr uses a name itself. `copies` are the keys under which the afrs blame
-    their copies: the record of missed names has a tag for each of them (`graph/missed.py`).
+    `keys` and `domains` return whether a served afr uses a name itself. `copies` holds the keys under which the afrs
+    blame their replicas. The change journal has a tag for each of these (`graph/missed.py`).
     """
 
     keys: Callable[[str], bool]
@@ -59,8 +59,10 @@ class NestedNames:
     # --- from the client ---------------------------------------------------------------------------------------------
 
     def rename_request(self, call: Call, args: list[Any], locks: bool) -> None:
-        """Put the volume's names into a call and its arguments. A text argument is the domain of a lock (`locks`), or
-        the key of an attribute."""
+        """Translate a call and its arguments to the volume's names, in place.
+
+        A string argument is a lock domain if `locks` is true, and an xattr key otherwise.
+        """
         if call.xdata:
             call.xdata = self._below(call.xdata)
             if MISSED_KEY in call.xdata and self.copies:
@@ -79,7 +81,7 @@ class NestedNames:
     # --- to the client -----------------------------------------------------------------------------------------------
 
     def rename_answer(self, answer: Any) -> None:
-        """Put the client's names into an answer."""
+        """Translate a reply to the client's names, in place."""
         if answer.xdata:
             answer.xdata = self._above(answer.xdata)
         if isinstance(answer, Xattrs):
@@ -97,7 +99,7 @@ class NestedNames:
         return found
 
     def client_domain(self, below: str) -> str:
-        """The client's name for the domain of a lock."""
+        """Return the client's name for a lock domain."""
         return _lowered(below, "", self.domains)
 
 
@@ -112,7 +114,7 @@ def _lowered(name: str, prefix: str, owned: Callable[[str], bool]) -> str:
 
 
 def _is_own(name: str, prefix: str, owned: Callable[[str], bool]) -> bool:
-    """Is it a served afr's own name, or was it one before other servers renamed it?"""
+    """Return whether a served afr uses this name, ignoring any `above.` prefixes that other servers added."""
     if not name.startswith(prefix):
         return False
     rest = name.removeprefix(prefix)
@@ -122,7 +124,10 @@ def _is_own(name: str, prefix: str, owned: Callable[[str], bool]) -> bool:
 
 
 def nested_names(volume: Translator) -> NestedNames | None:
-    """None if no afr is served. Loading afr takes a tenth of a second, so this only happens if there may be one."""
+    """Return the name mapping for a volume, or None if it contains no afr.
+
+    Importing afr takes about 0.1 s, so it is imported only if the volume may contain one.
+    """
     nodes = [node for node in children_first(volume) if Capability.XATTROP in node.needs]
     if not nodes:
         return None

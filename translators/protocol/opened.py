@@ -1,5 +1,4 @@
-"""The fds that protocol/client has open at its server: their numbers, the fcntl locks taken through them, and how they
-are opened again on a new connection."""
+"""The fds that protocol/client has open on its server: their numbers, their fcntl locks, and reopening them."""
 
 from __future__ import annotations
 
@@ -19,17 +18,23 @@ from .wire.procedures import ANONYMOUS, BY_FOP
 from .wire.rpc import lock_owner
 
 ONCE = os.O_CREAT | os.O_EXCL | os.O_TRUNC
-"""Flags of an open that must not act a second time."""
+"""Open flags that must not take effect again when a file is reopened."""
 REOPENED_AT_ONCE = 256
 REOPENING = Call(pid=-1000)
-"""The caller that opens an fd again: the system, as the permissions were checked at the first open. They may have
-changed since, for example if a new file is made read-only while it is being written."""
+"""The system caller that reopens fds.
+
+Permissions were checked at the first open and may have changed since, for example if a new file is made read-only while
+it is being written.
+"""
 
 
 @define(eq=False)
 class OpenFd:
-    """What the client keeps in its slot of one fd. `number` is the server's name for the fd. It is ANONYMOUS until the
-    server has answered, and while there is no connection."""
+    """The client's state for one fd, stored in the fd's slot.
+
+    `number` is the server's number for the fd. It is `ANONYMOUS` until the server replies and while there is no
+    connection.
+    """
 
     call: Call
     gfid: Gfid
@@ -37,14 +42,14 @@ class OpenFd:
     is_dir: bool
     number: int = ANONYMOUS
     lost: bool = False
-    """The fd could not be opened again, or a lock that was taken through it was lost with a connection."""
+    """True if the fd could not be reopened, or a lock taken through it was lost with a connection."""
     released: bool = False
     appending: Fd | None = None
-    """The same file, opened with O_APPEND for writes that append although this fd does not (see `appending.py`)."""
+    """A second fd for the same file, opened with O_APPEND, for appending writes on an fd without that flag."""
 
 
 class OpenFds:
-    """Every fd in which `owner` has a slot."""
+    """All fds in which `owner` has a slot."""
 
     def __init__(self, owner: Translator, strict_locks: bool) -> None:
         self._owner = owner
@@ -52,13 +57,13 @@ class OpenFds:
         self._fds: dict[Fd, OpenFd] = {}
         self._locks = FdLocks()
         self.ever_locked = False
-        """An fcntl lock was asked for, through any fd."""
+        """True once an fcntl lock has been requested through any fd."""
 
     def __len__(self) -> int:
         return len(self._fds)
 
     def number(self, fd: Fd) -> int:
-        """The server's number of an fd. EBADFD: the fd was lost with an earlier connection."""
+        """Return the server's number for an fd. Raise EBADFD if the fd was lost with an earlier connection."""
         slot: OpenFd | None = fd.slots.get(self._owner)
         if slot is None:
             return ANONYMOUS
@@ -69,13 +74,13 @@ class OpenFds:
         return slot.number
 
     def add(self, fd: Fd, call: Call, gfid: Gfid, flags: int, is_dir: bool) -> OpenFd:
-        """An open was sent for this fd."""
+        """Register an fd whose open has been sent."""
         slot = OpenFd(call.with_xdata(None), gfid, flags, is_dir)
         fd.slots[self._owner] = self._fds[fd] = slot
         return slot
 
     def drop(self, fd: Fd) -> OpenFd | None:
-        """Forget an fd that was released, or whose open has failed."""
+        """Forget an fd that was released or failed to open."""
         self._fds.pop(fd, None)
         self._locks.released(fd)
         slot: OpenFd | None = fd.slots.pop(self._owner, None)
@@ -86,20 +91,22 @@ class OpenFds:
     # --- locks -------------------------------------------------------------------------------------------------------
 
     def follow_lock(self, call: Call, fd: Fd, flock: Flock, answer: Pending) -> None:
-        """Remember an fcntl lock from its grant to its unlock. If the connection ends before the answer, there is no
-        lock: the server releases it, and the caller gets ENOTCONN."""
+        """Track an fcntl lock from its grant until its unlock.
+
+        If the connection ends before the reply, no lock is held: the server releases it and the caller gets ENOTCONN.
+        """
         self.ever_locked = True
 
         def succeeded() -> None:
             if flock.type != LockType.UNLOCK and fd in self._fds:
                 self._locks.taken(call, wire_owner(call), fd, flock)
-            elif not (call.xdata and WITHDRAW_KEY in call.xdata):  # a withdrawal may only have ended a waiting request
+            elif not (call.xdata and WITHDRAW_KEY in call.xdata):  # a withdrawal may only cancel a blocked request
                 self._locks.given_back(call.client, wire_owner(call), fd.gfid, flock)
 
         answer.when_settled(partial(_if_successful, answer, succeeded))
 
     def follow_flush(self, call: Call, fd: Fd, answer: Pending) -> None:
-        """A flush releases all fcntl locks that its lock owner has on the file."""
+        """Track a flush, which releases all fcntl locks that its lock owner holds on the file."""
         if len(self._locks):
             released = partial(self._locks.given_back, call.client, wire_owner(call), fd.gfid)
             answer.when_settled(partial(_if_successful, answer, released))
@@ -110,21 +117,23 @@ class OpenFds:
     # --- connections -------------------------------------------------------------------------------------------------
 
     def disconnected(self) -> None:
-        """No number and no lock of the old connection counts any more."""
+        """Invalidate the fd numbers and locks of the connection that has ended."""
         for slot in self._fds.values():
             slot.number = ANONYMOUS
         self.locks_lost()
 
     def locks_lost(self) -> None:
-        """The server has released all locks: the connection has ended, or the volume there has gone down. With
-        strict-locks, the fds through which they were taken are lost, too."""
+        """Forget all locks, which the server released when the connection ended or the served volume went down.
+
+        With `strict-locks`, the fds that held them become lost.
+        """
         for lock in self._locks:
             if self._strict_locks and lock.fd in self._fds:
                 self._fds[lock.fd].lost = True
         self._locks.clear()
 
     async def reopen(self, calls: Calls) -> None:
-        """Open all fds again on a new connection, by gfid. An fd that cannot be opened is lost: its next use fails."""
+        """Reopen all fds by gfid on a new connection. An fd that cannot be reopened is lost and fails on next use."""
         waiting = [slot for slot in self._fds.values() if slot.gfid.strip(b"\0") and not slot.lost]
         for batch in _batches(waiting):
             for slot, answer in [(slot, _open_again(calls, slot)) for slot in batch]:
@@ -160,7 +169,7 @@ def _open_again(calls: Calls, slot: OpenFd) -> Pending:
 
 
 def release(calls: Calls, slot: OpenFd) -> None:
-    """Tell the server to close an fd. Its answer is not waited for."""
+    """Ask the server to close an fd, without waiting for the reply."""
     if slot.number >= 0 and not calls.ended.settled:
         procedure = BY_FOP["releasedir" if slot.is_dir else "release"]
         calls.fop(procedure, slot.call, lock_owner(slot.call), [Fd(slot.gfid)], lambda fd: slot.number)

@@ -1,4 +1,4 @@
-"""One `chain` message at the server: its calls are carried out one after the other, until one fails."""
+"""Server-side execution of a `chain` message: its calls run in order until one fails."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .wire.xdr import Reader
 
 
 class Owner(Protocol):
-    """What a chain needs of `Serving`."""
+    """The part of `Serving` that a chain needs."""
 
     client_gone: bool
     fds: ServedFds
@@ -42,9 +42,10 @@ class Owner(Protocol):
 
 @define(eq=False)
 class ServedChain:
-    """Resolves and holds the fds of all its calls from the start.
+    """One compound request. It resolves and holds the fds of all its calls up front.
 
-    The client may release an fd right after it has sent the chain, and the server may give the number to another file.
+    The client may release an fd right after sending the chain, and the server may then reuse the number for another
+    file.
     """
 
     serving: Owner
@@ -55,7 +56,7 @@ class ServedChain:
     results: list[bytes] = field(init=False, factory=list)
 
     def begin(self, reader: Reader) -> None:
-        """Read the whole message. Only if it can be read, its first call is carried out."""
+        """Parse the whole message, and start its first call only if parsing succeeds."""
         try:
             calls, caller = read_calls(reader), self.serving.caller(self.header)
         except ProtocolError:
@@ -69,7 +70,7 @@ class ServedChain:
         self._go_on()
 
     def _decode(self, procedure: Procedure, caller: Call, request: Reader) -> None:
-        """Queue one call. A call that cannot be decoded fails in its turn."""
+        """Queue one call. A call that cannot be decoded fails when its turn comes."""
         fds = self.serving.fds
         try:
             values = procedure.decode_request(request)
@@ -112,7 +113,7 @@ class ServedChain:
             if self.serving.names is not None:
                 self.serving.names.rename_answer(answer)
             self.results.append(procedure.encode_reply(answer, 0))
-        except Exception as error:  # it is no reply
+        except Exception as error:  # the fop returned an invalid reply
             self._fail(procedure, error)
 
     def _fail(self, procedure: Procedure, error: Exception) -> None:

@@ -1,4 +1,4 @@
-"""The fds that one client has open at the server. Each has a small number: the lowest one that is free."""
+"""The server's fd table for one client. Each fd gets the lowest free number."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FDS_MAX = 65536
 
 @define(eq=False)
 class ServedFd:
-    """`uses`: how many fops are under way on this fd. A released fd is closed after the last of them."""
+    """An open fd. `uses` counts the fops in flight on it; a released fd is closed after the last one completes."""
 
     number: int
     fd: Fd
@@ -25,7 +25,7 @@ class ServedFd:
 
 
 class ServedFds:
-    """`close` is called once for each released fd, after its last use."""
+    """One client's open fds. `close` is called once for each released fd, after its last use."""
 
     def __init__(self, close: Callable[[Fd], None]) -> None:
         self._close = close
@@ -37,7 +37,7 @@ class ServedFds:
         return len(self._by_number)
 
     def resolve(self, gfid: Gfid, number: int) -> Fd:
-        """The fd with this number. For ANONYMOUS, a new fd that acts on the gfid. EBADF."""
+        """Return the fd with this number, or a new fd on the gfid for `ANONYMOUS`. Raise EBADF if there is none."""
         if number == ANONYMOUS:
             return Fd(gfid)
         served = self._by_number.get(number)
@@ -46,7 +46,7 @@ class ServedFds:
         return served.fd
 
     def check_room(self) -> None:
-        """Ask before an fd is opened. EMFILE."""
+        """Raise EMFILE if the table is full. Call this before opening an fd."""
         if len(self._by_fd) >= FDS_MAX:
             raise fail(errno.EMFILE)
 
@@ -58,9 +58,9 @@ class ServedFds:
     def begin_use(self, fd: Fd) -> bool:
         """Keep an fd open until `end_use`.
 
-        False for an fd without a number: an anonymous one, or one that is being opened. Do not call `end_use` for it.
-        The use of an fd that is being opened would end after it has got its number, and `uses` would be wrong by one:
-        the fd would never be closed.
+        Return False for an fd without a number, which is either anonymous or still being opened. Do not call `end_use`
+        for it: an fd that is being opened has a number by then, so `uses` would be off by one and the fd would never be
+        closed.
         """
         served = self._by_fd.get(fd)
         if served is None:
@@ -76,7 +76,7 @@ class ServedFds:
             self._close(fd)
 
     def release(self, number: int) -> None:
-        """The client needs the fd no more. EBADF."""
+        """Release an fd number, and close the fd once it is unused. Raise EBADF for an unknown number."""
         served = self._by_number.pop(number, None)
         if served is None:
             raise fail(errno.EBADF, f"fd {number}")

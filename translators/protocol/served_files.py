@@ -1,4 +1,4 @@
-"""A `mknod` with the contents of the file, at the server."""
+"""Server-side handling of `mknod` with inline file contents."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from .glusterfs_healers import HEALER_FOPS
 
 
 def make_file(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[Any] | None:
-    """EOPNOTSUPP: a translator of the volume wants to see each write. None: the call is an ordinary one."""
+    """Handle a `mknod`, or return None if it is an ordinary one.
+
+    Raise EOPNOTSUPP if the call has inline contents and a translator in the volume needs to see every write.
+    """
     if call.asked(CONTENTS_KEY) is not None and not volume.whole_files:
         raise fail(errno.EOPNOTSUPP, CONTENTS_KEY)
     return HEALER_FOPS["mknod"](volume, call, args)

@@ -1,4 +1,4 @@
-"""What stands at paths, at the server: for a `glances` message, and before a file is made."""
+"""Server-side batched path resolution, for `glances` messages and for checked creates."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ log = logging.getLogger("volgraph.server")
 
 
 class Owner(Protocol):
-    """What is needed of `Serving`."""
+    """The part of `Serving` that path resolution needs."""
 
     volume: Translator
     send: Callable[[Sequence[Buffer]], None]
@@ -31,7 +31,10 @@ class Owner(Protocol):
 
 
 def answers_glances(volume: Translator) -> bool:
-    """Only a single brick does. It answers at once, so no such call is ever under way here."""
+    """Return whether the volume supports batched path resolution.
+
+    Only a single local brick does. It replies synchronously, so such a call is never in flight on the server.
+    """
     return volume.takes_glances and all(len(node.below) < 2 and not node.remote for node in children_first(volume))
 
 
@@ -51,7 +54,10 @@ def serve_glances(serving: Owner, header: CallHeader, reader: Reader) -> None:
 
 
 def require_free_path(serving: Owner, call: Call, loc: Loc) -> None:
-    """See `graph/free_paths.py`. The call loses the key. EOPNOTSUPP."""
+    """Check the path of a checked create, and remove `FREE_PATH_KEY` from the call (see `graph/free_paths.py`).
+
+    Raise EOPNOTSUPP unless the path leads to the call's directory and the name is free.
+    """
     call.xdata = xdata = dict(call.xdata or {})
     path = xdata.pop(FREE_PATH_KEY)
     if not isinstance(path, bytes) or not is_path(path) or path.rpartition(b"/")[2] != loc.name:
@@ -61,7 +67,7 @@ def require_free_path(serving: Owner, call: Call, loc: Loc) -> None:
 
 
 def _seen(serving: Owner, call: Call, paths: Paths) -> Seen:
-    """After an error there are no answers. The client then looks the paths up, and is told the error."""
+    """Resolve `paths`. On error return None for each, so that the client looks them up and gets the error then."""
     try:
         if serving.answers_glances and isinstance(answer := serving.volume.glances(call, paths), ReadyReply):
             seen: Seen = answer.value

@@ -1,5 +1,8 @@
-"""The server's own answers about the volume that it serves: how it is, so that the client sees its copies, too, how
-many others use it, which copies these know, and what time it is on its disks."""
+"""Virtual xattrs of the volume root that the server answers itself.
+
+They report the volume's status (so that a client can see the replicas behind the server), the number of other clients,
+which replicas those clients know, and the clocks of the volume's disks. One of them requests a heal.
+"""
 
 from __future__ import annotations
 
@@ -16,18 +19,18 @@ from volgraph.graph.graph import children_first, exported_volume
 from volgraph.graph.keys import CLIENTS_KEY, CLOCKS_KEY, HEAL_KEY, KNOWING_KEY, NOT_KNOWING_KEY, STATUS_KEY
 
 FRESH_SECONDS = 1.0
-"""To ask all nodes costs something. So one answer serves all clients that ask within this time."""
+"""How long a status is cached for all clients, because querying every node is expensive."""
 
 KNOWN_MAX = 256
-"""So many copies are remembered of each client."""
+"""Maximum number of known replicas recorded per client."""
 
 attached: WeakKeyDictionary[Translator, dict[str, set[str]]] = WeakKeyDictionary()
-"""The clients of each volume, each with the copies that it has said to know."""
+"""The clients of each volume, each with the replicas that it has declared it knows."""
 _told: WeakKeyDictionary[Translator, tuple[float, ReplyFuture[bytes]]] = WeakKeyDictionary()
 
 
 def tell_status(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[Xattrs] | None:
-    """None: this getxattr is another question."""
+    """Answer a getxattr of a virtual xattr. Return None for any other getxattr."""
     if args[0].gfid != ROOT_GFID:
         return None
     if args[1] == CLIENTS_KEY:
@@ -57,7 +60,7 @@ async def _heal(volume: Translator, call: Call) -> Xattrs:
 
 
 def _not_knowing(clients: dict[str, set[str]], client: str, copies: set[str]) -> int:
-    """How many other clients do not know all these copies. The one that asks knows them."""
+    """Record that `client` knows these replicas, and return how many other clients do not know all of them."""
     known = clients.get(client)
     if known is not None and len(known | copies) <= KNOWN_MAX:
         known |= copies
@@ -82,14 +85,14 @@ async def _tell(volume: Translator) -> Xattrs:
 
 
 async def _status(volume: Translator) -> bytes:
-    from volgraph.probing import asked  # here: few servers are asked
+    from volgraph.probing import asked  # imported late: few servers are asked
     from volgraph.status_json import node_as_json
 
     return json.dumps(node_as_json(attrs.evolve(await asked(volume), spec=_spec_words(volume)))).encode()
 
 
 def _spec_words(volume: Translator) -> tuple[str, ...]:
-    """Return the words by which a command on this machine opens the volume, or none if it has no spec file."""
+    """Return the command-line arguments that open the volume on this machine, or () if it has no spec file."""
     server = volume.exported_by
     words: tuple[str, ...] = getattr(server, "spec_words", ())
     if server is None or not words or exported_volume(server) is volume:

@@ -1,4 +1,4 @@
-"""A lookup with a whole way, at the server."""
+"""Server-side handling of a lookup that carries a path hint."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .wire.ways import WAY_KEY, decode_way
 
 
 def served_along(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[LookedUp] | None:
-    """None: this lookup has no way."""
+    """Run a lookup along its path hint. Return None if it has none."""
     way = call.asked(WAY_KEY)
     if way is None:
         return None

@@ -1,4 +1,4 @@
-"""protocol/server: listens, admits clients, and tells them whether their volumes are up. `session.py` serves each."""
+"""protocol/server: listens, admits clients and reports the state of their volumes. A `Session` serves each client."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ log = logging.getLogger("volgraph.server")
 
 CLIENTS_MAX = 2048
 CONNECTIONS_MAX = CLIENTS_MAX + 256
-"""More than the clients that may attach: the others must connect to be told that there are too many."""
+"""Higher than `CLIENTS_MAX`, because an excess client must connect to learn that the server is full."""
 CHECK_SECONDS = 5.0
-"""How often the time limits of the sessions are checked."""
+"""Interval between checks of the session timeouts."""
 CLOSING_SECONDS = 2.0
-"""How long clients have to take their last answers when the server stops."""
+"""How long clients have to read their last replies when the server stops."""
 RESOLVE_SECONDS = 5.0
 """Time limit for resolving the host names in the address rules."""
 REPLY_ROOM = 64 * 1024
-"""How much a reply may hold besides the bytes that were read."""
+"""Space in a reply for everything other than the data that was read."""
 _PARAMETER = r"\$\{([^}\s]+)\}"
 
 
@@ -175,13 +175,15 @@ class Server(Translator):
 
     process_uuid: str = attrs.field(init=False, default="")
     spec_words: tuple[str, ...] = attrs.field(init=False, default=())
-    """The path of the spec and the options that read it, if `volgraph serve` runs this server. Clients put them into
-    the commands that they suggest for this machine."""
+    """The spec's path and the options for reading it, if `volgraph serve` runs this server.
+
+    Clients include them in the commands that they suggest running on this machine.
+    """
     _rules: Rules = attrs.field(init=False)
     _listener: Listener | None = attrs.field(init=False, default=None)
     _sessions: dict[Session, None] = attrs.field(init=False, factory=dict)
     _closing: dict[Session, ReplyFuture[None]] = attrs.field(init=False, factory=dict)
-    """Sessions that have ended, and whose connections are not closed yet."""
+    """Sessions that have ended but whose connections are not closed yet."""
     _accepted: int = attrs.field(init=False, default=0)
     _daemons_started: bool = attrs.field(init=False, default=False)
 
@@ -259,20 +261,20 @@ class Server(Translator):
 
     @property
     def clients(self) -> int:
-        """How many clients are attached."""
+        """The number of attached clients."""
         return sum(session.serving is not None for session in self._sessions)
 
     @property
     def accepted(self) -> int:
-        """How many connections there have been."""
+        """The total number of connections accepted so far."""
         return self._accepted
 
     @property
     def reply_bytes_max(self) -> int:
-        """The most bytes that one read, or one part of a listing, returns."""
+        """Maximum number of bytes that one read or one page of a listing returns."""
         return self.record_size_max - REPLY_ROOM // 2
 
-    # --- life --------------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
         self.process_uuid = self.seams.new_gfid().text
@@ -290,7 +292,7 @@ class Server(Translator):
         network, where = self.seams.network, (self.bind_address, self.listen_port, self._accept)
         if not self.ssl_enabled:
             return await network.listen(*where)
-        from volgraph.graph import tls  # here: few servers need it
+        from volgraph.graph import tls  # imported late: few servers use TLS
 
         own = (self.ssl_own_cert, self.ssl_private_key, self.ssl_ca_list, self.ssl_cipher_list)
         return await tls.listen(network, *where, tls_context(True, *own))
@@ -316,7 +318,7 @@ class Server(Translator):
         self.tasks.start_daemon(self._watch_volumes())
 
     def _child_changed(self) -> None:
-        """A child has come up or gone down. The server is up while at least one child is."""
+        """Handle a child coming up or going down. The server is up while at least one child is."""
         for session in list(self._sessions):
             session.tell_state()
         states = {child.state for child in self.children}
@@ -326,14 +328,14 @@ class Server(Translator):
             self.rise(ChildDown(self, "everything below is down"))
 
     async def _watch_volumes(self) -> None:
-        """Tell the clients of volumes further down, too: the events of these need not reach the server."""
+        """Report state changes of deeper volumes to their clients, since their events may not reach the server."""
         while True:
             await self.graph.next_change()
             for session in list(self._sessions):
                 session.tell_state()
 
     def stop_serving(self) -> None:
-        """Take no new connection and no new call, and answer the calls that are under way."""
+        """Stop accepting connections and calls, and finish the calls in flight."""
         if self._listener is not None:
             self._listener.close()
         for session in list(self._sessions):
@@ -377,7 +379,10 @@ class Server(Translator):
                     session.check_lease(CHECK_SECONDS)
 
     def admitted(self, connection: Connection, options: Mapping[str, bytes]) -> Translator:
-        """The volume that a client asks for. EINVAL ENOENT EACCES EUSERS, with a subject that tells the client why."""
+        """Return the volume that a client asks to attach to.
+
+        Raise EINVAL, ENOENT, EACCES or EUSERS, with the reason for the client as the error's filename.
+        """
         name = dicts.old_text(options, "remote-subvolume")
         if not name:
             raise fail(errno.EINVAL, "No remote-subvolume option specified")
@@ -389,7 +394,7 @@ class Server(Translator):
         if volume is None:
             raise fail(errno.ENOENT, f"Brick not found: {name[:200]}")
         user, password = (dicts.old_text(options, key) for key in ("username", "password"))
-        certified_name = getattr(connection, "certified_name", "")  # only a connection with TLS has it
+        certified_name = getattr(connection, "certified_name", "")  # only TLS connections have this attribute
         refusal = self._rules.refusal(name, connection.peer, user, password, certified_name)
         if refusal is not None:
             raise fail(errno.EACCES, f"Authentication failed: {refusal}")
@@ -398,10 +403,10 @@ class Server(Translator):
         return volume
 
     def spec(self, key: str, peer: str | None = None) -> str:
-        """Return the spec that clients get under a key. ENOENT EFBIG.
+        """Return the spec that is published under `key`. Raise ENOENT if there is none and EFBIG if it is too large.
 
-        EACCES if the spec contains a secret and the address rules exclude `peer` from a volume that it names. A spec
-        that names no volume of this server is withheld from the addresses that any rule excludes.
+        Raise EACCES if the spec contains a secret and the address rules exclude `peer` from a volume that it names. A
+        spec that names no volume of this server is withheld from the addresses that any rule excludes.
         """
         filename = self.volume_filenames.get(key, self.volume_filename)
         if filename is None:

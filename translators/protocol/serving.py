@@ -1,4 +1,4 @@
-"""File operations for one attached client: from the bytes of a call to a fop of the volume, and back to the reply."""
+"""Fop dispatch for one attached client: decode the request, call the volume and encode the reply."""
 
 from __future__ import annotations
 
@@ -54,22 +54,26 @@ from .wire.xdr import Reader
 log = logging.getLogger("volgraph.server")
 
 OUTSTANDING_MAX = 4096
-"""How many calls of one client may be under way. Blocking locks do not count: the server must go on reading, as the
-unlock that ends their wait may be the next call."""
+"""Maximum number of in-flight calls per client.
+
+Blocking locks do not count. The server must keep reading, because the next call may be the unlock that they wait for.
+"""
 LOCKS_WAITING_MAX = 65536
-"""How many blocking locks one client may wait for."""
+"""Maximum number of blocked lock requests per client."""
 SPECIAL = {**HEALER_FOPS, "mknod": make_file, "getxattr": tell_status, "lookup": served_along}
-"""By fop: functions that return None where the call is an ordinary one."""
+"""Special-case handlers by fop. Each returns None for an ordinary call."""
 EMPTY_DIRECTORY_OFFSET = 1
-"""The offset behind `.` and `..` in an empty directory."""
+"""The offset after `.` and `..` in an empty directory."""
 SUCCESS = RESULT.pack(0, 0) + dicts.NULL_DICT
 
 
 @define(eq=False)
 class Serving:
-    """`send` sends a reply. `reply_bytes_max` limits one read, and one part of a listing. `resume` is called after each
-    reply that was not sent at once: there may be room for further calls. `process` is at the other end of a unix
-    socket."""
+    """Executes the fops of one attached client.
+
+    `send` sends a reply. `reply_bytes_max` limits one read or one page of a listing. `resume` is called after each
+    deferred reply, because there may then be capacity for more calls. `process` is the peer process of a unix socket.
+    """
 
     volume: Translator
     client: str
@@ -82,7 +86,7 @@ class Serving:
     client_gone: bool = field(init=False, default=False)
     outstanding: int = field(init=False, default=0)
     bytes_held: int = field(init=False, default=0)
-    """How many bytes the calls under way write, and may read."""
+    """The number of bytes that the in-flight calls write or may read."""
     locks_waiting: int = field(init=False, default=0)
     announced: AnnouncedNames = field(init=False, factory=AnnouncedNames)
     fds: ServedFds = field(init=False)
@@ -96,7 +100,7 @@ class Serving:
         attached.setdefault(self.volume, {})[self.client] = set()
 
     def end(self) -> None:
-        """The client is gone: release its locks and fds. Calls under way go on, but their replies go nowhere."""
+        """Release the locks and fds of a disconnected client. In-flight calls finish, but their replies are dropped."""
         self.client_gone = True
         attached[self.volume].pop(self.client, None)
         if self.told_changes is not None:
@@ -105,7 +109,7 @@ class Serving:
         self.fds.release_all()
 
     def take(self, header: CallHeader, reader: Reader) -> None:
-        """Carry out one call. If the volume answers at once, so does this: no task is needed."""
+        """Execute one call. If the volume replies synchronously, send the reply immediately, without a task."""
         procedure = PROCEDURES.get(header.procedure)
         if procedure is None:
             if header.procedure == CHAIN:
@@ -131,12 +135,12 @@ class Serving:
                 self._reply_later(header.xid, procedure, args, answer)
 
     def caller(self, header: CallHeader) -> Call | None:
-        """The caller of a call that opens nothing. None: its credential is of an unknown kind."""
+        """Return the caller for a call that opens nothing, or None if the credential flavour is unknown."""
         call = rpc.read_credential(header, self.client)
         return _by(self.process, call) if call is not None and self.process is not None and self.process.uid else call
 
     def wind(self, header: CallHeader, procedure: Procedure, reader: Reader, args: list[Any]) -> Awaitable[Any] | None:
-        """Call the fop. `args` becomes its arguments. None if the call is answered already."""
+        """Decode the request into `args` and call the fop. Return None if the reply has already been sent."""
         call = rpc.read_credential(header, self.client)
         if call is None:
             self.send((rpc.denied(header.xid),))
@@ -180,7 +184,7 @@ class Serving:
         return getattr(self.volume, procedure.fop)(call, *args) if answer is None else answer
 
     def _reply_later(self, xid: int, procedure: Procedure, args: list[Any], answer: Awaitable[Any]) -> None:
-        """Send the reply when the volume has answered."""
+        """Send the reply when the fop completes."""
 
         def answered(future: ReplyFuture[Any]) -> None:
             try:
@@ -199,8 +203,7 @@ class Serving:
         answer: Awaitable[Any],
         answered: Callable[[ReplyFuture[Any]], None],
     ) -> None:
-        """Call `answered` when the volume has answered. Until then the call counts as under way, and its fds stay
-        open."""
+        """Call `answered` when the fop completes. Until then the call counts as in flight and its fds stay open."""
         future = self.tasks.coming(answer)
         blocks = procedure.blocks(args)
         size = args[1] if procedure.asks_for_bytes else 0 if procedure.data_at is None else len(args[procedure.data_at])
@@ -213,7 +216,7 @@ class Serving:
             self.locks_waiting -= blocks
             self.outstanding -= not blocks
             self.bytes_held -= size
-            if self.client_gone and procedure.locks:  # the lock was granted after `end` has released all others
+            if self.client_gone and procedure.locks:  # the lock was granted after `end` released the others
                 self.volume.disconnect(self.client)
             answered(future)
             for fd in fds_in_use:
@@ -225,8 +228,11 @@ class Serving:
     # --- replies -----------------------------------------------------------------------------------------------------
 
     def _succeed(self, xid: int, procedure: Procedure, args: list[Any], answer: Any) -> None:
-        """Nothing is sent before the whole reply is known to be bytes. After half a message, the client would take the
-        next one for the contents of a file."""
+        """Encode and send a successful reply.
+
+        Nothing is sent until the whole reply is known to be bytes. After a partial message, the client would take the
+        next message for file data.
+        """
         number: int | None = None
         try:
             if self.names is not None:
@@ -245,7 +251,7 @@ class Serving:
                 answer = _sendable(answer)
             body = procedure.encode_reply(answer, number or 0)
         except Exception as error:
-            if number is not None:  # the client does not get it
+            if number is not None:  # the client will never learn this fd number
                 self.fds.release(number)
             elif procedure.opens:
                 self.volume.release(args[-1])
@@ -262,8 +268,10 @@ class Serving:
         self._reply(xid, self.failure(procedure, error))
 
     def failure(self, procedure: Procedure, error: Exception) -> bytes:
-        """A result with the errno alone: the rest of an error stays in this process. If the outcome of the call is
-        unknown, the errno is ENOTCONN: replication in the client then takes the outcome for unknown, too."""
+        """Encode a failure. Only the errno is sent; the rest of the error stays in this process.
+
+        An unknown outcome is sent as ENOTCONN, so that replication in the client also treats the outcome as unknown.
+        """
         code = errno.EIO
         if isinstance(error, OSError):
             code = errno.ENOTCONN if is_outcome_unknown(error) else errno_of(error)
@@ -276,15 +284,20 @@ class Serving:
 
 
 def _by(process: Peer, call: Call) -> Call:
-    """The call of a process with its own rights, whatever it says of itself. Only root may speak for others. This
-    holds of the pid, too: one below zero would free the call from all checks."""
+    """Replace the credentials that a call claims with those of the peer process. Only root may act for others.
+
+    The pid is replaced as well, because a negative pid would exempt the call from all permission checks.
+    """
     call.uid, call.gid, call.groups, call.pid = process.uid, process.gid, process.groups, process.pid
     return call
 
 
 async def _opened_again(volume: Translator, call: Call, loc: Loc, flags: int, fd: Fd) -> Acknowledged:
-    """Open a file for a program that has lost its server. The owner of the file passes: it may have made the file
-    read-only while it was open for writing, as git does."""
+    """Reopen a file for a client that has lost its server.
+
+    The file's owner bypasses the permission check, because it may have made the file read-only while it was open for
+    writing, as git does.
+    """
     try:
         return await volume.open(call, loc, flags, fd)
     except PermissionError:
@@ -302,8 +315,10 @@ def _sendable(reply: Data) -> Data:
 
 
 def _with_dots(listing: Entries, fd: Fd, offset: int) -> Entries:
-    """The listing with `.` and `..` behind the last name, as clients of GlusterFS expect them. They are not added to
-    the empty part that follows the last name: the listing would never end."""
+    """Return the listing with `.` and `..` after the last entry, because GlusterFS clients expect them.
+
+    They are not added to the empty page that follows the last entry, or the listing would never end.
+    """
     if not listing.end or (offset and not listing.entries):
         return listing
     behind = listing.entries[-1].offset if listing.entries else EMPTY_DIRECTORY_OFFSET

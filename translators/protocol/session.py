@@ -1,4 +1,4 @@
-"""The server's side of one connection: handshake, file operations in their turn, callbacks, and the end."""
+"""The server side of one connection: handshake, fop scheduling and flow control, callbacks and shutdown."""
 
 from __future__ import annotations
 
@@ -42,19 +42,19 @@ log = logging.getLogger("volgraph.server")
 
 FRAMES_AT_ONCE = 64
 SECONDS_AT_ONCE = 0.0005
-"""How many records are answered, and for how long, before other tasks get their turn."""
+"""Limits on the number of records processed, and on the time spent, before yielding to other tasks."""
 FRAMES_TOGETHER = 3
-"""So many are answered however long they take. One caller sends as many at a time, and needs all their answers."""
+"""Records that are processed regardless of the time limit. One caller sends this many together and needs all replies.
+"""
 WAITING_MAX = 4096
-"""How many records may wait for their turn. With more, the server stops reading."""
+"""Maximum number of queued records. Above it, the server stops reading."""
 HELD_BYTES_MAX = 32 * 1024 * 1024
-"""How many bytes one client's calls under way, and the answers that it has not taken yet, may hold here. With more, the
-server stops reading."""
+"""Maximum bytes held by one client's in-flight calls and unsent replies. Above it, the server stops reading."""
 UNATTACHED_BYTES_MAX = 64 * 1024
-"""The longest record of a client that has not attached yet."""
+"""Maximum record size for a client that has not attached yet."""
 HANDSHAKE_SECONDS = 30.0
 RECORD_SECONDS = 120.0
-"""How long a client may take to attach, and to send one record."""
+"""Time limits for a client to attach and to send one record."""
 
 VERSIONS = {
     rpc.FOPS_PROGRAM: rpc.FOPS_VERSION,
@@ -64,7 +64,7 @@ VERSIONS = {
 
 
 class Owner(Protocol):
-    """What a session needs of its server."""
+    """The interface that a session needs from its server."""
 
     name: str
     process_uuid: str
@@ -83,33 +83,33 @@ class Owner(Protocol):
 
 
 class Session:
-    """A `Receiver`. Until a client has attached to a volume, only its handshake calls and pings are answered."""
+    """The `Receiver` of a server connection. Until the client attaches, only handshake calls and pings are served."""
 
     def __init__(self, server: Owner, connection: Connection, number: int) -> None:
         self._server = server
         self.connection = connection
         self.client = f"{server.name}/{number}/{connection.peer}"
-        """The owner of this connection's locks. No later connection gets the same name."""
+        """The owner of this connection's locks. The name is never reused for a later connection."""
         self.serving: Serving | None = None
         self.ended = False
         self._records = Records(UNATTACHED_BYTES_MAX)
         self._waiting: deque[Buffer] = deque()
-        """Records that have come in and are not answered yet."""
+        """Records that have been received but not processed yet."""
         self._working = False
-        """True while records are being answered, in this turn of the event loop or in a task."""
+        """True while records are being processed, either in this iteration of the event loop or in a task."""
         self._reading = True
         self._stopping = False
-        """The server stops: no more records are taken."""
+        """True once the server is stopping. No more records are accepted."""
         self._state_told = State.UNKNOWN
         self._now = monotonic_here(server.seams.clock)
         self._began_at = self._now()
         self._partial_since: float | None = None
-        """When the record that is still incomplete has begun."""
+        """When the currently incomplete record began to arrive."""
         self._lease_seconds = handshake.NO_LIMIT
         """How long the client may ignore probes before it is disconnected."""
         self._probed_seconds = 0.0
 
-    # --- what arrives ------------------------------------------------------------------------------------------------
+    # --- receiving ----------------------------------------------------------------------------------------------------
 
     def received(self, data: Buffer) -> None:
         if self.ended or self._stopping:
@@ -137,8 +137,10 @@ class Session:
 
     @property
     def _full(self) -> bool:
-        """Must the client wait? The server then reads no more from it. So no call is refused, and one client takes a
-        bounded amount of memory."""
+        """True if the server must stop reading from this client.
+
+        This backpressure bounds the memory that one client uses without rejecting any call.
+        """
         held = self.connection.unsent
         if self.serving is not None:
             held += self.serving.bytes_held
@@ -147,7 +149,7 @@ class Session:
         return held > HELD_BYTES_MAX
 
     def _resume(self) -> None:
-        """Go on answering: records have come in, or there may be room again."""
+        """Resume processing, after records have arrived or capacity has been freed."""
         if not self._working and (self._reading or not self._full):
             self._working = True
             self._answer_some()
@@ -167,7 +169,7 @@ class Session:
         self._end_when_answered()
 
     def _adjust_reading(self) -> None:
-        """Stop reading while the client must wait, and go on once all is answered."""
+        """Stop reading when a limit is reached, and resume once the queue is empty and there is capacity again."""
         if self.ended:
             return
         if self._reading and (len(self._waiting) > WAITING_MAX or self._full):
@@ -176,11 +178,11 @@ class Session:
         elif not self._reading and not self._waiting and not self._full:
             self._reading = True
             if self._partial_since is not None:
-                self._partial_since = self._now()  # the client could not send the rest meanwhile
+                self._partial_since = self._now()  # the client could not send while reading was paused
             self.connection.read_on()
 
     def _answer_some(self) -> None:
-        """Answer records for one turn of the event loop, or until the client must wait."""
+        """Process records for one time slice, or until the session is `_full`."""
         until = self._now() + SECONDS_AT_ONCE
         for answered in range(1, FRAMES_AT_ONCE + 1):
             if not self._waiting:
@@ -204,7 +206,7 @@ class Session:
             if self.serving is not None:
                 self.serving.take(header, reader)
             else:
-                self._refuse(header.xid, Accept.GARBAGE_ARGUMENTS)  # as GlusterFS answers before SETVOLUME
+                self._refuse(header.xid, Accept.GARBAGE_ARGUMENTS)  # GlusterFS replies the same way before SETVOLUME
         else:
             try:
                 self._answer_handshake(header, reader)
@@ -212,7 +214,7 @@ class Session:
                 self._refuse(header.xid, Accept.GARBAGE_ARGUMENTS)
 
     def answer_other(self, header: CallHeader, reader: Reader) -> None:
-        """A call of a program that GlusterFS does not have."""
+        """Handle a call to an RPC program that is not in `VERSIONS`. Subclasses override this to add programs."""
         self._refuse(header.xid, Accept.PROGRAM_UNKNOWN)
 
     # --- handshake ---------------------------------------------------------------------------------------------------
@@ -288,7 +290,7 @@ class Session:
         self._reply(xid, handshake.setvolume_reply(0, 0, answer))
 
     def _tell_changes(self, serving: Serving) -> None:
-        """From now on, tell the client what others change."""
+        """Subscribe the client to notifications of the changes that other clients make."""
         if serving.told_changes is None:
 
             def send(objects: Sequence[tuple[Gfid, bytes]]) -> None:
@@ -313,7 +315,7 @@ class Session:
     # --- callbacks ---------------------------------------------------------------------------------------------------
 
     def tell_state(self) -> None:
-        """Tell the client if the volume has come up, has gone down, or will not come up."""
+        """Notify the client if the volume has come up, gone down or failed to start."""
         if self.serving is None:
             return
         volume = self.serving.volume
@@ -323,7 +325,7 @@ class Session:
             self._call_back(handshake.CHILD_UP if now is State.UP else handshake.CHILD_DOWN, b"")
 
     def tell_contention(self, event: Contention) -> None:
-        """Tell the client that another one waits for a lock that it holds."""
+        """Notify the client that another client is waiting for one of its locks."""
         names = self.serving.names if self.serving is not None else None
         domain = event.domain if names is None else names.client_domain(event.domain)
         if event.name is None:
@@ -338,7 +340,7 @@ class Session:
         program, version = rpc.CALLBACK_PROGRAM, rpc.CALLBACK_VERSION
         self.connection.send((rpc.plain_call(1, program, version, procedure, body, rpc.AUTH_NULL),))
 
-    # --- the end -----------------------------------------------------------------------------------------------------
+    # --- timeouts and shutdown ----------------------------------------------------------------------------------------
 
     def check_time_limits(self) -> None:
         """Disconnect a client that takes too long to attach, or to send the rest of a record."""
@@ -365,8 +367,10 @@ class Session:
             self._call_back(handshake.PROBE, b"")
 
     def stop(self) -> None:
-        """The server stops: end this session once all calls are answered, so that the client knows the outcome of each.
-        Only requests for locks that other clients hold stay unanswered."""
+        """End the session once all its calls are answered, so that the client knows the outcome of each.
+
+        Only requests for locks that other clients hold are left unanswered.
+        """
         self._stopping = True
         self._end_when_answered()
 
@@ -375,7 +379,7 @@ class Session:
             self.end("the server stops", in_order=True)
 
     def end(self, reason: str, in_order: bool = False) -> None:
-        """End this session. `in_order`: the client still gets the replies that were sent."""
+        """End this session. If `in_order` is true, deliver the replies that are already queued before closing."""
         if self.ended:
             return
         self.ended = True
@@ -395,7 +399,7 @@ def _is_below_a_mirror(volume: Translator) -> bool:
 
 
 def _state_of(volume: Translator) -> State:
-    """UNKNOWN: the volume may still come up, as a node below it has not yet said whether it is up."""
+    """Return the state to report. It is UNKNOWN if the volume may still come up because a node has not settled."""
     if volume.state is State.UP:
         return State.UP
     may_come_up = any(node.state is State.UNKNOWN or not node.settled for node in children_first(volume))

@@ -1,7 +1,7 @@
-"""A whole way, asked of a brick of GlusterFS: one lookup for each place on it.
+"""Path lookups on a GlusterFS brick, which needs one lookup per path component.
 
-Callers that work in one directory at the same time all ask for the same directories above it. They share such a lookup,
-but only while it has not left this process. So no answer is older than a question.
+Concurrent callers in one directory all look up the same ancestors. They share such a lookup, but only until it is sent,
+so a reply never predates the request that it answers.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ class SharedLookups:
     def __init__(self, lookup: Callable[[Call, Loc], ReplyFuture[LookedUp]]) -> None:
         self._lookup = lookup
         self._unsent: dict[tuple[object, ...], ReplyFuture[LookedUp]] = {}
-        """By place and caller: the brick checks the rights of each user."""
+        """Keyed by directory entry and caller, because the brick checks each user's permissions."""
         self._among: object | None = None
-        """The messages with which these will leave. None for a connection that does not tell."""
+        """Identifies the batch of unsent messages that these lookups are in. None if the connection exposes none."""
 
     def along(self, connection: Connection, call: Call, way: Way) -> ReplyFuture[LookedUp]:
         """See `Translator.lookup_along`."""

@@ -1,10 +1,10 @@
-"""Servers that did not answer in time, and have not answered since. All programs of one user share the list.
+"""A list of servers that timed out and have not replied since, shared by all processes of one user.
 
-Whoever types one command after the other waits the full time for a hanging server once. Each further program gives that
-server one second, works without it, and goes on asking in the background.
+A user who runs several commands in a row waits the full timeout for a hung server only once. Each later process gives
+that server one second, continues without it and retries in the background.
 
-Each server on the list is an empty file, and counts for a minute. A program that stays, such as `volgraph keep`, asks
-again and again, and renews it. Without an end, a server that is only slow would never get more than that second.
+Each entry is an empty file that expires after a minute. A long-running process such as `volgraph keep` keeps retrying
+and renews the entry. Without the expiry, a server that is merely slow would never get more than that one second.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ NOTED_SECONDS = 60.0
 
 
 class Client(Protocol):
-    """The part of protocol/client that counts here."""
+    """The part of protocol/client that this module needs."""
 
     @property
     def endpoint(self) -> Endpoint: ...
@@ -44,20 +44,23 @@ def is_silent(client: Client) -> bool:
 
 
 def note(client: Client, silent: bool) -> None:
-    """The server has just answered, or not in the full time. Without the folder, each program waits for itself."""
+    """Record that the server has replied, or that it was silent for the full timeout.
+
+    Errors are ignored. Without the list's directory, each process waits the full timeout.
+    """
     if _is_simulated(client):
         return
     with suppress(OSError):
         if silent:
             own_folder()
-            with open(_note_of(client), "w"):  # sets the time of a file that is there
+            with open(_note_of(client), "w"):  # updates the mtime if the file exists
                 pass
         else:
             os.unlink(_note_of(client))
 
 
 def _is_simulated(client: Client) -> bool:
-    """Simulated servers have the names of others."""
+    """Return whether the network is simulated. Simulated servers may have the same names as real ones."""
     return not isinstance(client.seams.network, Sockets)
 
 

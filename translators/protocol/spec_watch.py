@@ -1,4 +1,4 @@
-"""protocol/spec-watch: hear from glusterd when a volume was changed, and use it as it is then."""
+"""protocol/spec-watch: follows glusterd's change notifications and switches to the volume's new spec."""
 
 from __future__ import annotations
 
@@ -48,17 +48,17 @@ from .wire.xdr import Reader
 log = logging.getLogger("volgraph")
 
 FIRST_SECONDS = 1.0
-"""When the watch of a spec begins that was just fetched. A command that is done sooner needs none."""
+"""Delay before watching a freshly fetched spec. A command that finishes sooner needs no watch."""
 PAUSE_SECONDS = 3.0
 NEXT_HOST_SECONDS = 2.0
-"""When the next server is asked at first, if one does not take the connection."""
+"""Connect timeout in the first pass over the servers, after which the next one is tried."""
 ANSWER_SECONDS = 20.0
 START_SECONDS = 20.0
 """How long the changed volume may take to come up."""
 AGAIN_SECONDS = 10.0
-"""When a volume that did not come up is tried again."""
+"""Delay before retrying a volume that did not come up."""
 QUIET_SECONDS = 3.0
-"""How long it may take to hear from its last brick, once it is up."""
+"""How long to wait for the remaining bricks to report their state once the volume is up."""
 
 
 @attrs.define(eq=False, repr=False, on_setattr=attrs.setters.NO_OP)
@@ -93,13 +93,13 @@ class SpecWatch(Exchange):
 
     _watching: bool = attrs.field(init=False, default=False)
     _read_only: str = attrs.field(init=False, default="")
-    """Why the volume cannot be changed now."""
+    """Why the volume is currently read-only, or ""."""
     _outdated: bool = attrs.field(init=False, default=False)
-    """The volume has changed, and could not be used yet as it is now."""
+    """True if the volume has changed and its new spec is not in use yet."""
     _told: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
-    """Settled by the next word of glusterd, and by the end of the connection."""
+    """Settled by the next notification from glusterd or by the end of the connection."""
     _confirmed: bool = attrs.field(init=False, default=False)
-    """glusterd has told that the child has the bricks of the volume. Until then the node is not up."""
+    """True once glusterd has confirmed that the child has the volume's bricks. Until then the node is not up."""
 
     def notify(self, event: Event) -> None:
         if isinstance(event, ParentUp) and not self._watching:
@@ -127,8 +127,11 @@ class SpecWatch(Exchange):
         return reply
 
     async def getxattr(self, call: Call, loc: Loc, name: str | None) -> Xattrs:
-        """The bricks index only the marks of the volume itself. A mirror above would find none of its own there, and
-        take that for a sign that all is healed."""
+        """Forward getxattr, but fail queries for the heal index with ENODATA.
+
+        The bricks index only the volume's own changelog. A mirror above would find none of its entries there and
+        conclude that everything is healed.
+        """
         if name in (XATTROP_KEY, DIRTY_KEY):
             raise fail(errno.ENODATA, name)
         reply: Xattrs = await self._through("getxattr", (call, loc, name), {})
@@ -154,12 +157,12 @@ class SpecWatch(Exchange):
             await self.seams.clock.sleep(PAUSE_SECONDS)
 
     def _hosts(self) -> list[str]:
-        """Each server of a cluster hands out the specs of its volumes."""
+        """Return the hosts to ask for the spec. Every server of a cluster can supply it."""
         of_bricks = [node.endpoint.host for node in children_first(self.child) if isinstance(node, Client)]
         return list(dict.fromkeys([self.remote_host, *of_bricks]))
 
     async def _listen(self, host: str, patience: float) -> None:
-        """Compare the spec with the known one now, and after each word of glusterd, until the connection ends."""
+        """Check the spec for changes now and after each notification from glusterd, until the connection ends."""
         calls = Calls(self, self.seams.clock.monotonic, 0, 0)
         try:
             with anyio.fail_after(patience):
@@ -175,14 +178,17 @@ class SpecWatch(Exchange):
             calls.end("the spec is no longer watched")
 
     def _confirm(self) -> None:
-        """From now on the child is used. The parents hear what it has said so far."""
+        """Start using the child, and report its current state to the parents."""
         if not self._confirmed:
             self._confirmed = True
             if self.child.state is not State.UNKNOWN:
                 self.rise(ChildUp(self) if self.child.state is State.UP else ChildDown(self, self.child.down_reason))
 
     def _stay_down(self, why: str) -> None:
-        """A saved spec may lack bricks. Through it files would be missing, and be made a second time."""
+        """Report the node as down if the spec is unconfirmed.
+
+        A saved spec may lack bricks. Files on them would appear to be missing and could be created a second time.
+        """
         if not self._confirmed and why != self.down_reason:
             self.rise(ChildDown(self, why))
 
@@ -192,12 +198,12 @@ class SpecWatch(Exchange):
     def called_back(self, procedure: int, reader: Reader) -> None:
         if procedure == handshake.SPEC_CHANGED:
             self._told.resolve(None)
-            self.graph.node_changed()  # an attempt that waits for its bricks may be outdated, too
+            self.graph.node_changed()  # an attempt that is waiting for its bricks may also be outdated
 
-    # --- a changed volume --------------------------------------------------------------------------------------------
+    # --- switching to a new spec --------------------------------------------------------------------------------------
 
     async def _follow(self, text: str) -> None:
-        """Use the volume as the text says, if that makes a difference."""
+        """Switch to the spec in `text` if it differs materially from the current one."""
         self._outdated = True
         try:
             spec = parse(text)
@@ -241,19 +247,19 @@ class SpecWatch(Exchange):
             log.warning("%s: %s", self.volfile_id, why)
 
     async def _start(self, new: Graph) -> str:
-        """Start the changed volume beside the old one. Returns why it does not come up; then it was stopped again."""
+        """Start the changed volume alongside the old one. Return "" if it comes up; else stop it and return why."""
         graph = self.graph
         assert isinstance(graph, Graph)
         nodes = new.nodes
         try:
             await graph.start_beside(self, new)
-        except OSError as error:  # a certificate is missing, for example
+        except OSError as error:  # for example, a missing certificate
             return f"{error.strerror}: {error.filename}" if error.filename else str(error)
         try:
             with anyio.move_on_after(START_SECONDS):
                 while new.top.state is not State.UP and not self._told.settled:
                     if new.top.state is State.DOWN and not self._confirmed:
-                        break  # a program waits to hear whether the volume is up
+                        break  # the application is waiting to learn whether the volume is up
                     await graph.next_change()
             with anyio.move_on_after(QUIET_SECONDS):
                 while any(node.state is State.UNKNOWN or not node.settled for node in nodes):
@@ -268,11 +274,11 @@ class SpecWatch(Exchange):
 
 
 NOT_COMPARED = frozenset(("self-heal-daemon",))
-"""A command that heals turns it off for itself."""
+"""Options that `essence` ignores. A command that heals turns off `self-heal-daemon` for itself."""
 
 
 def essence(top: Translator) -> list[Any]:
-    """What makes a difference between two specs: every node but for those that hand everything on."""
+    """Return a comparable summary of a graph: the name, type, options and children of all but pass-through nodes."""
 
     def options(node: Translator) -> dict[str, Any]:
         return {key: value for key, value in options_set(node).items() if key not in NOT_COMPARED}
@@ -287,10 +293,10 @@ def essence(top: Translator) -> list[Any]:
 
 
 def bricks_of(spec: Spec) -> list[str]:
-    """The names by which the clusters of a spec know their bricks. A connection to the snapshots is no brick."""
+    """Return the names of the bricks below a spec's clusters. The client for the snapshot daemon is not a brick."""
     clusters = [volume for volume in spec.volumes.values() if volume.type.text.startswith("cluster/")]
     below = [spec.volumes[child.text] for cluster in clusters for child in cluster.subvolumes]
-    for volume in below:  # grows: with performance.parallel-readdir, something stands between
+    for volume in below:  # extended in the loop: performance.parallel-readdir inserts a layer above each brick
         if volume.type.text.startswith("performance/"):
             below += [spec.volumes[child.text] for child in volume.subvolumes]
     return [volume.name.text for volume in below if volume.type.text == "protocol/client"]

@@ -1,4 +1,4 @@
-"""A server tells a client what others have changed, if the client has asked for it (`handshake.TELL_CHANGES`)."""
+"""Change notifications from a server to a client that has subscribed with `handshake.TELL_CHANGES`."""
 
 from __future__ import annotations
 
@@ -12,16 +12,18 @@ from volgraph.graph.seams import Seams
 from volgraph.graph.tasks import Tasks
 
 PAUSE_SECONDS = 0.01
-"""What is changed meanwhile is told together: a client that writes a long file in small pieces costs the others little.
-The first change is told at once."""
+"""Interval over which notifications are batched. The first change is sent immediately.
+
+Batching keeps the cost to other clients low when one client writes a large file in small pieces.
+"""
 OBJECTS_MAX = 4096
-"""If more objects wait to be told, the client is told that any may have changed."""
+"""If more objects than this are pending, the client is notified that anything may have changed."""
 UNSENT_BYTES_MAX = 1 << 20
 
 
 @define(eq=False)
 class ToldChanges:
-    """What one client is still to be told. `send` sends objects; none at all stands for any object."""
+    """The pending notifications for one client. `send` takes the changed objects; an empty list means all objects."""
 
     volume: Translator
     client: str
@@ -50,7 +52,11 @@ class ToldChanges:
             self.tasks.start_daemon(self._tell())
 
     def tell_now(self) -> None:
-        """Also before a program is granted a lock: it must not read what was there before the last holder wrote."""
+        """Send the pending notifications now.
+
+        This is also called before an fcntl lock is granted, so that the new holder does not read data that it cached
+        before the previous holder wrote.
+        """
         if self._waiting or self._any:
             objects = [] if self._any else list(self._waiting)
             self._waiting.clear()

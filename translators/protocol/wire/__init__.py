@@ -1,20 +1,18 @@
-"""The messages of the GlusterFS 4.x protocol: values to bytes, and back. No socket, clock or task here.
+"""Encoding and decoding of GlusterFS 4.x protocol messages. This package uses no sockets, clocks or tasks.
 
-To be read in this order:
+Suggested reading order:
 
-    table         the file operations: one row for each, with the fields of its request and its reply
-    procedures    a row, compiled: the arguments of a fop to bytes, and back
-    layout        how the fields of a row are packed in few steps
-    kinds         the kinds of field: numbers, names, flags, locks
-
-    records       how messages are marked off in a stream
-    rpc           their headers: the program, the caller, and whether the call was carried out
-    chain         several file operations in one message, between clients and servers of volgraph
-    glances       what stands at several paths, between the same
-    handshake     the messages that are no file operations: attach, ping, fetch a spec, callbacks
-
-    xdr           the encoding below all of them
+    table         one row per fop, with the fields of its request and reply
+    procedures    a compiled row, which encodes and decodes a fop's arguments and reply
+    layout        code generation that packs a row's fields in few steps
+    kinds         the field types: numbers, names, flags, locks
+    records       message framing in a byte stream
+    rpc           RPC headers: program, credentials and accept status
+    chain         compound requests (a volgraph extension)
+    glances       batched path resolution (a volgraph extension)
+    handshake     the messages other than fops: attach, ping, spec fetch, callbacks
+    xdr           the underlying XDR encoding
     dicts         dictionaries: xdata and xattrs
-    iatt          attributes
+    iatt          file attributes
     listing       directory listings
 """

@@ -1,10 +1,10 @@
-"""The message `chain`: several file operations, to be carried out one after the other until one fails.
+"""The `chain` message: a compound request whose fops are executed in order until one fails.
 
-GlusterFS has no such message. A client sends it only if the server has said, when the client attached, that it takes
-it (`CHAIN_KEY`). The credential is in the header, and counts for all calls of the chain.
+This is a volgraph extension. A client sends it only if the server advertised `CHAIN_KEY` at attach time. The credential
+in the header applies to all calls in the chain.
 
-    request    the number of calls; for each its procedure, and its arguments as in a message of its own
-    reply      the number of results; each as in a message of its own. If one has failed, it is the last
+    request    the number of calls; for each, its procedure and its arguments, encoded as in a single call
+    reply      the number of results; each encoded as in a single reply. A failed result is always the last
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ from .procedures import PROCEDURES, Procedure
 from .xdr import WORD, Reader, opaque
 
 CHAIN = 1024
-"""The number of the procedure, far above those of GlusterFS."""
+"""The procedure number, well above those that GlusterFS uses."""
 CALLS_MAX = 16
 CALL_BYTES_MAX = 64 * 1024
-"""The most bytes of one call, or of one result."""
+"""Maximum size of one call or one result."""
 CHAINED = frozenset(("inodelk", "finodelk", "entrylk", "fentrylk", "xattrop", "fxattrop"))
-"""The only fops that a chain may have. None of them opens a file, or answers with much."""
+"""The fops that a chain may contain. None of them opens a file or has a large reply."""
 
 
 def encode_calls(procedures: Sequence[Procedure], bodies: Sequence[bytes]) -> bytes:
-    """`bodies` are the arguments of the calls, as in messages of their own."""
+    """Encode a chain request. `bodies` holds the encoded arguments of each call."""
     assert len(bodies) <= CALLS_MAX
     calls = [WORD.pack(procedure.number) + opaque(body) for procedure, body in zip(procedures, bodies, strict=True)]
     return WORD.pack(len(calls)) + b"".join(calls)
 
 
 def read_calls(reader: Reader) -> list[tuple[Procedure, Reader]]:
-    """The calls, each with a reader that stands at its arguments."""
+    """Return the calls of a chain, each with a reader positioned at its arguments."""
     calls: list[tuple[Procedure, Reader]] = []
     for _ in range(_count(reader)):
         procedure = PROCEDURES.get(reader.word())
@@ -46,13 +46,12 @@ def read_calls(reader: Reader) -> list[tuple[Procedure, Reader]]:
 
 
 def encode_results(results: Sequence[bytes]) -> bytes:
-    """`results` are the results of the calls, as in messages of their own."""
+    """Encode a chain reply. `results` holds the encoded result of each call."""
     return WORD.pack(len(results)) + b"".join(map(opaque, results))
 
 
 def read_results(reader: Reader, procedures: Sequence[Procedure]) -> list[tuple[Any, OSError | None]]:
-    """The replies of the calls that were carried out, in their order. If a call has failed, it is the last, and has an
-    error in place of a reply."""
+    """Return `(reply, error)` for each call that was executed, in order. Only the last can have an error."""
     count = _count(reader)
     results: list[tuple[Any, OSError | None]] = []
     for procedure in procedures[:count]:

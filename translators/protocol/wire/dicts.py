@@ -1,4 +1,4 @@
-"""Dictionaries in two forms: with typed values for xdata and xattrs (gfx_dict), and an older one for SETVOLUME."""
+"""The two dictionary encodings: gfx_dict, with typed values, for xdata and xattrs; and an older one for SETVOLUME."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from . import iatt as iatts
 from .xdr import PADDING, WORD, Reader, from_text, opaque, text
 
 HEAD = Struct(">IiI")
-"""The number of bytes that follow, and twice the number of pairs. A NULL dict has -1 as the first of these two."""
+"""The number of bytes that follow, then the pair count two times. In a NULL dict the first count is -1."""
 HEAD_BYTES = HEAD.size
 NULL_DICT = HEAD.pack(0, -1, 0)
 EMPTY_DICT = HEAD.pack(0, 0, 0)
@@ -31,17 +31,16 @@ TWO_WORDS, INT_VALUE = Struct(">II"), Struct(">Iq")
 SHORT_BYTES_MAX = 512
 REMEMBERED_MAX = 1024
 _written: dict[tuple[object, ...], bytes] = {}
-"""The bytes of short dicts, by their keys, values and types of values. Most messages ask the same few questions, and
-get the same few answers."""
+"""Cache of encoded short dicts, keyed by their items and value types. Most messages repeat the same few dicts."""
 _read: dict[bytes, dict[str, Any]] = {}
-"""The same dicts, by their bytes."""
+"""Cache of decoded short dicts, keyed by their encoding."""
 
 
 def encode(values: Xdata | None) -> bytes:
-    """A gfx_dict. Values can be int, str, bytes, Gfid, float and Iatt: each has a type on the wire. Else TypeError."""
+    """Encode a gfx_dict. Raise `TypeError` for a value that is not int, str, bytes, `Gfid`, float or `Iatt`."""
     if not values:
         return NULL_DICT if values is None else EMPTY_DICT
-    if type(values) is not dict:  # it may work its values out each time that they are read
+    if type(values) is not dict:  # other mappings may recompute their values on each access
         return _encoded_pairs({key: values[key] for key in values})
     types = tuple(map(type, values.values()))
     if not KEPT_TYPES.issuperset(types):
@@ -58,7 +57,7 @@ def encode(values: Xdata | None) -> bytes:
 
 
 KEPT_TYPES = frozenset((bytes, int, str))
-"""Others can be changed later (Iatt, bytearray), or are new in each message (Gfid)."""
+"""The value types that are cached. The others are mutable (`Iatt`, bytearray) or differ in each message (`Gfid`)."""
 
 
 def _encoded_pairs(values: Xdata) -> bytes:
@@ -77,7 +76,7 @@ def _encoded_key(key: str) -> bytes:
 
 
 def _encoded(value: object) -> bytes:
-    if type(value) is bytes:  # nearly all values are of these two types
+    if type(value) is bytes:  # fast paths: nearly all values are bytes or int
         return TWO_WORDS.pack(BINARY, len(value)) + value + PADDING[len(value) & 3]
     if type(value) is int and value < 1 << 63:
         return INT_VALUE.pack(INT, value)
@@ -121,7 +120,7 @@ _VALUES: dict[int, Callable[[Reader], Any]] = {
 
 
 def decode(reader: Reader) -> dict[str, Any] | None:
-    """Read a gfx_dict. None for a NULL one."""
+    """Decode a gfx_dict. Return None for a NULL dict."""
     data, start = reader.data, reader.position
     end = start + HEAD_BYTES
     head = data[start:end]
@@ -135,7 +134,7 @@ def decode(reader: Reader) -> dict[str, Any] | None:
         values = _decoded(raw)
         if len(raw) > SHORT_BYTES_MAX or any(isinstance(value, Iatt) for value in values.values()):
             reader.position = end
-            return values  # attributes can be changed, so each caller needs its own
+            return values  # not cached: an Iatt is mutable, so each caller needs its own
         if len(_read) >= REMEMBERED_MAX:
             _read.clear()
         _read[raw] = values
@@ -153,7 +152,7 @@ def _decoded(raw: bytes) -> dict[str, Any]:
 
 
 def _pairs_of(raw: bytes, pairs: int) -> dict[str, Any]:
-    """The keys and values behind the head of a dict."""
+    """Decode the pairs that follow a dict's header."""
     reader = Reader(raw, HEAD.size)
     values: dict[str, Any] = {}
     for _ in range(pairs):
@@ -173,7 +172,7 @@ def _pairs_of(raw: bytes, pairs: int) -> dict[str, Any]:
 
 
 def decode_xattrs(reader: Reader) -> dict[str, bytes]:
-    """A value that came as another type becomes the bytes that GlusterFS would store for it."""
+    """Decode xattrs. A value of another type is converted to the bytes that GlusterFS would store for it."""
     values = decode(reader) or {}
     for key, value in values.items():
         if isinstance(value, bytes):
@@ -185,13 +184,13 @@ def decode_xattrs(reader: Reader) -> dict[str, bytes]:
     return values
 
 
-# --- the older form: values without types ----------------------------------------------------------------------------
+# --- the older encoding: untyped values -------------------------------------------------------------------------------
 
 PAIR = Struct(">ii")
 
 
 def encode_old(values: Mapping[str, str | int | bytes] | None) -> bytes:
-    """Texts and numbers get a NUL at the end, bytes do not. None becomes no bytes at all."""
+    """Encode an old-style dict. Strings and numbers are NUL-terminated, bytes are not. None encodes as no bytes."""
     if values is None:
         return b""
     parts = [WORD.pack(len(values))]
@@ -203,7 +202,7 @@ def encode_old(values: Mapping[str, str | int | bytes] | None) -> bytes:
 
 
 def decode_old(raw: bytes) -> dict[str, bytes]:
-    """The values as raw bytes. `old_text` turns one into text."""
+    """Decode an old-style dict, with raw bytes as values. Use `old_text` to read a value as text."""
     if not raw:
         return {}
     reader = Reader(raw)
@@ -224,6 +223,6 @@ def decode_old(raw: bytes) -> dict[str, bytes]:
 
 
 def old_text(values: Mapping[str, bytes], key: str) -> str | None:
-    """A text or number of an old dict, without its NUL; None where the key is absent."""
+    """Return a string or number from an old-style dict as text without its NUL, or None if the key is absent."""
     raw = values.get(key)
     return None if raw is None else from_text(raw[:-1] if raw.endswith(b"\0") else raw)

@@ -1,10 +1,9 @@
-"""The message `glances`: what stands at several paths (see `graph/glances.py`).
+"""The `glances` message: batched path resolution (see `graph/glances.py`).
 
-GlusterFS has no such message. A client sends it only if the server has said, when the client attached, that it takes
-it (`handshake.GLANCES_KEY`).
+This is a volgraph extension. A client sends it only if the server advertised `handshake.GLANCES_KEY` at attach time.
 
-    request    xdata; the gfids of the directories, as one value; the paths with a NUL between them, as one value
-    reply      for each path, attributes as in any reply. All zeros: no answer. `FREE`: the name is free
+    request    xdata; the parent gfids, concatenated into one value; the paths, NUL-separated, as one value
+    reply      one iatt per path. All zeros means no answer, and `FREE` means that the name does not exist
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ from .iatt import IATT_BYTES
 from .xdr import Reader, opaque
 
 GLANCES = 1025
-"""The number of the procedure, behind that of `chain`."""
+"""The procedure number, following that of `chain`."""
 GFID_BYTES = 16
 FREE = NULL_GFID + b"\xff" * (IATT_BYTES - GFID_BYTES)
 NO_NAME = re.compile(rb"[\0/]\.{0,2}[\0/]")
-"""An empty name, `.` or `..`, in paths that have a NUL at both ends."""
+"""Matches an empty, `.` or `..` component in paths that have a NUL at both ends."""
 
 
 def encode_paths(xdata: Xdata | None, paths: Paths) -> bytes:
@@ -45,7 +44,7 @@ def read_paths(reader: Reader) -> tuple[Xdata | None, Paths]:
 
 
 def is_path(path: bytes) -> bool:
-    """Is this one path that `read_paths` would take?"""
+    """Return whether `path` is a single path that `read_paths` would accept."""
     return 0 not in path and is_short(path) and not NO_NAME.search(b"\0%b\0" % path)
 
 

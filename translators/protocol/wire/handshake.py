@@ -1,6 +1,6 @@
-"""All messages that are no file operations: DUMP, SETVOLUME, GETSPEC, PING, the port map, callbacks.
+"""The messages other than fops: DUMP, SETVOLUME, GETSPEC, PING, the port map and callbacks.
 
-For each message one function writes it, and one reads it. Most replies begin with a `RESULT`.
+Each message has one function that encodes it and one that decodes it. Most replies begin with a `RESULT`.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from .rpc import (
 from .xdr import WORD, Reader, from_text, opaque, text
 
 PORT = 24007
-"""Where glusterd listens; the default of protocol/server, too."""
+"""glusterd's port, which is also the default for protocol/server."""
 
 DUMP, PING = 1, 2
 """Procedures of the dump program."""
 SETVOLUME, GETSPEC, HANDSHAKE_PING, SET_LK_VERSION = 1, 2, 3, 4
 """Procedures of the handshake program."""
 TELL_CHANGES = 1024
-"""A procedure of the same program that GlusterFS does not have: from now on, tell this client what others change."""
+"""A volgraph extension to the handshake program: subscribe to the changes that other clients make."""
 PORT_BY_BRICK = 1
 """Procedure of the port map."""
 LIST_VOLUMES = 33
@@ -43,7 +43,7 @@ LIST_VOLUMES = 33
 SPEC_CHANGED, CACHE_INVALIDATION, CHILD_UP, CHILD_DOWN, INODELK_CONTENTION, ENTRYLK_CONTENTION = 1, 5, 6, 7, 10, 11
 """Callbacks."""
 OBJECTS_CHANGED = 1024
-"""A callback that GlusterFS does not have, as it tells nothing of names. Only clients that have asked get it."""
+"""A callback that only subscribers get. It is a volgraph extension, because GlusterFS's reports no entry names."""
 PROBE = 1025
 """A callback that the client answers with a ping. Only clients that have sent `LEASE_KEY` get it."""
 
@@ -56,7 +56,7 @@ PROGRAMS_MAX = 256
 
 NO_LIMIT = sys.maxsize
 DIGITS_MAX = 19
-"""A limit with so many digits counts as no limit."""
+"""A limit with this many digits or more is treated as no limit."""
 COMING_UP_KEY = "volgraph-coming-up"
 RECORD_BYTES_KEY, OPEN_FDS_KEY = "volgraph-record-size-max", "volgraph-open-fds-max"
 CHAIN_KEY, WAYS_KEY, BRIEF_KEY = "volgraph-chain", "volgraph-ways", "volgraph-brief"
@@ -64,7 +64,7 @@ CONTENTS_KEY, GLANCES_KEY = "volgraph-contents", "volgraph-glances"
 FLUSH_KEY, REFUSES_KEY = "volgraph-flush-only-unlocks", "volgraph-refuses-others"
 FREE_KEY, HEALS_KEY = "volgraph-free-paths", "volgraph-heals"
 LATER_CLIENT_KEY = "volgraph-knows-copies"
-"""Sent by clients that tell good copies from replaced and half-filled ones, as those of the first release do not."""
+"""Sent by clients that distinguish good replicas from replaced or incomplete ones. First-release clients do not."""
 LEASE_KEY = "volgraph-lease"
 """Sent by the clients of an inner server: the number of seconds after which an unanswered `PROBE` may disconnect."""
 
@@ -83,9 +83,9 @@ SPOKEN = (
     Program("GF-DUMP", DUMP_PROGRAM, DUMP_VERSION),
     Program("GlusterFS Handshake", HANDSHAKE_PROGRAM, HANDSHAKE_VERSION),
 )
-"""The programs that protocol/server speaks. It has no port map, and speaks no version 330 of the file operations."""
+"""The programs that protocol/server supports. It has no port map and no version 330 of the fop program."""
 
-# --- DUMP: which programs do you speak? ------------------------------------------------------------------------------
+# --- DUMP: list the supported programs --------------------------------------------------------------------------------
 
 QUAD = Struct(">Q")
 DUMP_HEAD = Struct(">Qii")
@@ -116,7 +116,7 @@ def read_dump_reply(reader: Reader) -> list[Program]:
     return programs
 
 
-# --- SETVOLUME: attach me to a volume --------------------------------------------------------------------------------
+# --- SETVOLUME: attach to a volume ------------------------------------------------------------------------------------
 
 
 def setvolume_request(options: Mapping[str, str | int | bytes]) -> bytes:
@@ -141,8 +141,10 @@ def read_setvolume_reply(reader: Reader) -> tuple[int, int, dict[str, bytes]]:
 
 
 def state_options(state: State) -> dict[str, str | int | bytes]:
-    """The volume's state, as SETVOLUME answers it. UNKNOWN: the volume is coming up. For a client of GlusterFS it is
-    then down, until a callback says that it is up."""
+    """Return the SETVOLUME reply options for a volume's state.
+
+    UNKNOWN means that the volume is starting. A GlusterFS client sees it as down until a callback reports it up.
+    """
     return {"child_up": int(state is State.UP), COMING_UP_KEY: int(state is State.UNKNOWN)}
 
 
@@ -159,21 +161,24 @@ def lease_from_options(options: Mapping[str, bytes]) -> int:
 
 @frozen
 class Limits:
-    """What protocol/server takes from one client. It tells these limits when a client attaches, so that the client's
-    errors can name them: an errno does not, and a message that is too long gets no answer. GlusterFS tells none."""
+    """The per-client limits and protocol extensions that protocol/server advertises when a client attaches.
+
+    The client needs the limits to name them in its errors: an errno does not, and an oversized message gets no reply.
+    GlusterFS advertises none.
+    """
 
     record_bytes: int = NO_LIMIT
     open_fds: int = NO_LIMIT
     chain: bool = False
-    """The server takes the message `chain` (see `wire/chain.py`)."""
+    """The server accepts the `chain` message (see `wire/chain.py`)."""
     ways: bool = False
-    """The server looks up whole paths (see `wire/ways.py`)."""
+    """The server accepts lookups with a path hint (see `wire/ways.py`)."""
     brief: bool = False
-    """The server leaves out attributes that a caller does not need (see `rpc.BRIEF`)."""
+    """The server omits attributes that the caller does not need (see `rpc.BRIEF`)."""
     contents: bool = False
-    """A `mknod` may bring the contents of the file (see `graph/whole_files.py`)."""
+    """A `mknod` may carry the file's contents inline (see `graph/whole_files.py`)."""
     glances: bool = False
-    """The server takes the message `glances` (see `wire/glances.py`)."""
+    """The server accepts the `glances` message (see `wire/glances.py`)."""
     flush_only_unlocks: bool = False
     """See `Translator.flush_only_unlocks`."""
     refuses_others: bool = False
@@ -181,13 +186,13 @@ class Limits:
     free_paths: bool = False
     """The server checks the path of a new file (see `graph/free_paths.py`)."""
     first_release: bool = False
-    """The server is volgraph's first. It tells no limits, and unlike GlusterFS no `transport-ptr`."""
+    """The server runs volgraph's first release, which sends no limits and, unlike GlusterFS, no `transport-ptr`."""
     heals: bool | None = None
-    """Whether the volume has mirrors or servers below it that the server heals on request. None: it does not say."""
+    """Whether the volume has mirrors or servers below it that the server heals on request. None if not advertised."""
 
     @property
     def known(self) -> bool:
-        """Only a server of volgraph tells its limits: so this also says whether the server is one."""
+        """True if the server advertised its limits. Only volgraph does, so this also identifies a volgraph server."""
         return self.record_bytes != NO_LIMIT
 
     def as_options(self) -> dict[str, str | int | bytes]:
@@ -231,11 +236,13 @@ def _number(value: str | None) -> int:
     return int(value) if value and value.isascii() and value.isdecimal() and len(value) < DIGITS_MAX else NO_LIMIT
 
 
-# --- GETSPEC: hand me the spec of a volume ---------------------------------------------------------------------------
+# --- GETSPEC: fetch a volume's spec -----------------------------------------------------------------------------------
 
 ANY_VERSION = {"min-op-version": 1, "max-op-version": 999_999}
-"""glusterd hands out a spec only to a client that says it understands it. What volgraph does not understand, it refuses
-itself, by name, when it links the spec: so it asks for every version."""
+"""Request a spec of any op-version, because glusterd supplies only specs that the client claims to support.
+
+volgraph rejects unsupported features itself, by name, when it links the spec.
+"""
 
 
 def getspec_request(key: str, flags: int = 1) -> bytes:
@@ -243,7 +250,7 @@ def getspec_request(key: str, flags: int = 1) -> bytes:
 
 
 def read_getspec_request(reader: Reader) -> tuple[int, str]:
-    """(flags, key)"""
+    """Return `(flags, key)`."""
     flags = reader.word()
     key = from_text(reader.opaque(LABEL_BYTES_MAX))
     reader.opaque(HANDSHAKE_BYTES_MAX)
@@ -261,7 +268,7 @@ def getspec_failure(op_errno: int) -> bytes:
 
 
 def read_getspec_reply(reader: Reader) -> tuple[int, int, str]:
-    """(op_ret, op_errno, spec)"""
+    """Return `(op_ret, op_errno, spec)`."""
     op_ret, op_errno = reader.fixed(RESULT)
     spec = from_text(reader.opaque(SPEC_BYTES_MAX))
     reader.opaque(HANDSHAKE_BYTES_MAX)
@@ -269,7 +276,7 @@ def read_getspec_reply(reader: Reader) -> tuple[int, int, str]:
     return op_ret, op_errno, spec
 
 
-# --- glusterd: which volumes are there? ------------------------------------------------------------------------------
+# --- glusterd: list the volumes ---------------------------------------------------------------------------------------
 
 
 def volumes_request() -> bytes:
@@ -277,15 +284,15 @@ def volumes_request() -> bytes:
 
 
 def read_volumes_reply(reader: Reader) -> list[str]:
-    """The names of the volumes; none if glusterd does not say."""
+    """Return the sorted volume names, which are empty if glusterd lists none."""
     reader.fixed(RESULT)
-    reader.opaque(HANDSHAKE_BYTES_MAX)  # an error in words
+    reader.opaque(HANDSHAKE_BYTES_MAX)  # the error message
     told = dicts.decode_old(reader.opaque(SPEC_BYTES_MAX))
     reader.done()
     return sorted(name for key in told if key != "count" and (name := dicts.old_text(told, key)))
 
 
-# --- lock version, and the port map ----------------------------------------------------------------------------------
+# --- lock version and port map ----------------------------------------------------------------------------------------
 
 
 def lk_version_reply() -> bytes:
@@ -304,13 +311,13 @@ def port_reply(op_ret: int, op_errno: int, port: int) -> bytes:
 
 
 def read_port_reply(reader: Reader) -> tuple[int, int, int]:
-    """(op_ret, op_errno, port)"""
+    """Return `(op_ret, op_errno, port)`."""
     op_ret, op_errno, _, port = reader.fixed(PORT_REPLY)
     reader.done()
     return op_ret, op_errno, port
 
 
-# --- callbacks: a server tells a client ------------------------------------------------------------------------------
+# --- callbacks from server to client ----------------------------------------------------------------------------------
 
 
 def inodelk_contention(gfid: Gfid, flock: Flock, domain: str) -> bytes:
@@ -325,7 +332,7 @@ ENTRY_TYPE_AND_PID = Struct(">II")
 
 
 def read_contention(procedure: int, reader: Reader) -> tuple[Gfid, str, bytes | None]:
-    """(gfid, domain, name) of a lock that another client waits for. The name is None for an inodelk."""
+    """Return `(gfid, domain, name)` of a lock that another client is waiting for. The name is None for an inodelk."""
     gfid = Gfid(reader.take(16))
     name: bytes | None = None
     if procedure == INODELK_CONTENTION:
@@ -341,12 +348,12 @@ def read_contention(procedure: int, reader: Reader) -> tuple[Gfid, str, bytes | 
 
 
 def objects_changed(objects: Sequence[tuple[Gfid, bytes]]) -> bytes:
-    """Objects, and names in directories, as `ObjectsChanged` has them."""
+    """Encode changed objects and directory entries, given as in `ObjectsChanged`."""
     return WORD.pack(len(objects)) + b"".join([gfid + opaque(name) for gfid, name in objects])
 
 
 def read_changed(procedure: int, reader: Reader) -> tuple[tuple[Gfid, bytes], ...]:
-    """The objects that have changed. GlusterFS tells one at a time, and of a directory not which names."""
+    """Return the changed objects. GlusterFS reports one at a time and does not name a directory's changed entries."""
     if procedure == OBJECTS_CHANGED:
         return tuple([(Gfid(reader.take(16)), reader.opaque(LABEL_BYTES_MAX)) for _ in range(reader.word())])
     try:

@@ -1,4 +1,4 @@
-"""Attributes on the wire: 148 bytes."""
+"""The 148-byte wire format of file attributes."""
 
 from __future__ import annotations
 
@@ -12,23 +12,25 @@ IATT_BYTES = FORM.size
 ZEROS = bytes(IATT_BYTES)
 
 FLAGS = 0x17FF
-"""The fields that are valid: all but btime."""
+"""The mask of valid fields: all except btime."""
 
 USED = Struct(">40x3Q16x3q8x3I4x5I")
-"""The fields of FORM that a `WireStat` has."""
+"""The fields of `FORM` that `WireStat` keeps."""
 
 SECOND = 1_000_000_000
 
 
 def device_of(halves: int) -> int:
-    """The kernel's device number. The wire has the major and the minor number in one word, 32 bits each. `os.makedev`
-    would not accept every number that a peer may send."""
+    """Convert a device number from the wire's format (32 bits each of major and minor) to the kernel's.
+
+    `os.makedev` would reject some numbers that a peer can send.
+    """
     major, minor = halves >> 32, halves & 0xFFFF_FFFF
     return (major & ~0xFFF) << 32 | (major & 0xFFF) << 8 | (minor & ~0xFF) << 12 | minor & 0xFF
 
 
 def halves_of(device: int) -> int:
-    """The word on the wire for a device number of the kernel."""
+    """Convert a device number from the kernel's format to the wire's."""
     if not device:
         return 0
     major = device >> 32 & ~0xFFF | device >> 8 & 0xFFF
@@ -37,7 +39,7 @@ def halves_of(device: int) -> int:
 
 
 class WireStat(NamedTuple):
-    """A stat result with the fields of a message. A tuple, as Python makes and reads nothing else so fast."""
+    """A stat result decoded from a message. It is a tuple because tuples are the fastest to create and read."""
 
     rdev_halves: int
     st_size: int
@@ -76,12 +78,12 @@ class WireStat(NamedTuple):
 
 
 def pack(iatt: Iatt | None) -> bytes:
-    """148 bytes. All are zero if the attributes are not known."""
+    """Encode attributes as 148 bytes, which are all zero if the attributes are unknown."""
     if iatt is None:
         return ZEROS
     st, gfid = iatt.st, iatt.gfid
     if type(st) is WireStat and not iatt.links_hidden and st.raw.startswith(gfid):
-        return st.raw  # passed on as it came
+        return st.raw  # forward the received bytes unchanged
     atime, atime_nsec = divmod(st.st_atime_ns, SECOND)
     mtime, mtime_nsec = divmod(st.st_mtime_ns, SECOND)
     ctime, ctime_nsec = divmod(st.st_ctime_ns, SECOND)
@@ -116,11 +118,11 @@ def unpack(raw: bytes) -> Iatt:
 
 
 def unpack_known(raw: bytes) -> Iatt | None:
-    """None if the attributes are not known: the gfid is then null."""
+    """Decode attributes. Return None if they are unknown, which a null gfid indicates."""
     return None if raw.startswith(NULL_GFID) else unpack(raw)
 
 
-# --- setattr: attributes, and bits for those that are to be set ------------------------------------------------------
+# --- setattr: attributes and a mask of those to set -------------------------------------------------------------------
 
 VALID = Struct(">i")
 NEW_BYTES = IATT_BYTES + VALID.size
@@ -129,7 +131,7 @@ SET_ATIME, SET_MTIME, SET_CTIME, ATIME_NOW, MTIME_NOW = 0x10, 0x20, 0x40, 0x80, 
 
 
 def pack_new(new: NewAttributes) -> bytes:
-    """The iatt and the valid bits of a setattr. The caller must put a time in place of `NOW_NS`."""
+    """Encode the iatt and the valid bits of a setattr. The caller must first replace `NOW_NS` with a real time."""
     valid = 0
     for bit, value in (
         (SET_MODE, new.mode),
@@ -167,7 +169,7 @@ def unpack_new(raw: bytes) -> NewAttributes:
 
 
 def _time(value: int, valid: int, given: int, now: int) -> int | None:
-    """If the sender says "now" and gives a time, the time counts: so two bricks store the same one."""
+    """Decode one time of a setattr. An explicit time overrides the "now" flag, so that all bricks store the same."""
     if valid & given and (value or not valid & now):
         return value
     return NOW_NS if valid & now else None

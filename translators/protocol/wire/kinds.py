@@ -1,4 +1,4 @@
-"""The kinds of field in the messages of the file operations: how each is written, read and checked."""
+"""The field types of fop messages: how each is encoded, decoded and validated."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from .layout import Kind
 from .xdr import Reader, from_text, opaque, text
 
 SLASH = ord("/")
-"""Python finds a number in bytes several times as fast as other bytes."""
+"""An int, because searching bytes for an int is several times faster than searching for a bytes object."""
 NAME_BYTES_MAX = 255
 TARGET_BYTES_MAX = 4096
 LABEL_BYTES_MAX = 4096
@@ -35,7 +35,7 @@ FILE_BYTES_MAX = (1 << 63) - 1
 
 
 def checked_name(name: bytes) -> bytes:
-    """Check a name that a peer has sent. EPERM for a slash, as in GlusterFS; ENAMETOOLONG EINVAL."""
+    """Validate a name from a peer. Raise EPERM for a slash, as GlusterFS does; otherwise ENAMETOOLONG or EINVAL."""
     if len(name) > NAME_BYTES_MAX:
         raise fail(errno.ENAMETOOLONG)
     if SLASH in name:
@@ -50,7 +50,7 @@ def _name(reader: Reader) -> bytes:
 
 
 def _looked_up(reader: Reader) -> bytes:
-    """The name in a lookup. An empty one stands for the object with the given gfid; libgfapi sends `.` for that."""
+    """Read the name in a lookup. An empty name selects the object with the given gfid; libgfapi sends `.` for that."""
     name = reader.opaque(reader.end)
     return checked_name(name) if name not in (b"", b".") else name
 
@@ -71,7 +71,7 @@ def _pack_label(label: str | None) -> bytes:
 
 
 def _label(reader: Reader) -> str:
-    """The domain of a lock, or the name of an xattr."""
+    """Read a lock domain or an xattr name."""
     raw = reader.opaque(reader.end)
     if len(raw) > LABEL_BYTES_MAX:
         raise fail(errno.ENAMETOOLONG)
@@ -81,7 +81,7 @@ def _label(reader: Reader) -> str:
 
 
 def _offset(value: int) -> int:
-    """An offset or a length in a file. EINVAL."""
+    """Validate a file offset or length. Raise EINVAL if it is too large."""
     if value > FILE_BYTES_MAX:
         raise fail(errno.EINVAL, f"offset {value}")
     return value
@@ -99,7 +99,7 @@ def _one_of(enum: type[IntEnum]) -> Callable[[int], IntEnum]:
     return read
 
 
-# --- open flags: on the wire they have the numbers of Linux x86-64, on every machine ---------------------------------
+# --- open flags: the wire uses the Linux x86-64 values on every platform ----------------------------------------------
 
 WIRE_SYNC = 0o10000
 FULL_SYNC = 0o4010000
@@ -122,7 +122,7 @@ ACCESS_MODE = 0o3
 
 @lru_cache(maxsize=4096)
 def flags_to_wire(flags: int) -> int:
-    """O_SYNC is a single bit on the wire, two on Linux."""
+    """Convert open flags to their wire values. O_SYNC is one bit on the wire but two on Linux."""
     if SAME_NUMBERS:
         return flags & ~FULL_SYNC | (WIRE_SYNC if flags & FULL_SYNC else 0)
     return flags & ACCESS_MODE | sum(theirs for ours, theirs in WIRE_FLAGS if flags & ours)
@@ -155,14 +155,14 @@ def unpack_flock(reader: Reader) -> Flock:
 _lock_type = _one_of(LockType)
 
 
-# --- the rest --------------------------------------------------------------------------------------------------------
+# --- other fields -----------------------------------------------------------------------------------------------------
 
 STRONG_BYTES = 32
 MD5_BYTES = 16
 
 
 def _strong(reader: Reader) -> bytes:
-    """SHA-256, or MD5 and zeros, which are left out."""
+    """Read a strong checksum: SHA-256, or MD5 with zero padding, which is stripped."""
     value = reader.opaque(STRONG_BYTES)
     return value if any(value[MD5_BYTES:]) else value[:MD5_BYTES]
 

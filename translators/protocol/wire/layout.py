@@ -1,8 +1,8 @@
-"""Layouts: how the fields of one message stand on the wire.
+"""Message layouts, compiled to Python code.
 
-A layout is written as `name:kind name:kind`. It becomes Python source: one `Struct` packs all neighbouring fields of
-fixed size, and nothing is looked up while a message is written or read. Reading it field by field would take several
-times as long.
+A layout is written as `name:kind name:kind`. In the generated source, one `Struct` packs each run of adjacent
+fixed-size fields, and nothing is looked up while a message is encoded or decoded. Interpreting the layout field by
+field would be several times slower.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from volgraph.graph import fail
 from volgraph.graph.lazy_attrs import frozen
 
 Scope = dict[str, Any]
-"""What the names in the source of a function stand for."""
+"""The global namespace of a generated function."""
 
 
 @frozen
 class Kind:
-    """How one kind of field stands on the wire. A failed fop sends `zero` as its value.
+    """The wire format of one field type. A failed fop sends `zero` as the field's value.
 
-    A field of fixed size has a struct `format`. `pack` and `unpack` then convert between the value and the number or
-    bytes of the struct, where these differ. For a field of variable size, `pack` returns its bytes, and `unpack` takes
-    the reader.
+    A fixed-size field has a struct `format`. Its `pack` and `unpack` convert between the value and the struct's number
+    or bytes, if these differ. For a variable-size field, `pack` returns the encoded bytes and `unpack` takes the
+    reader.
     """
 
     zero: Any
@@ -41,8 +41,10 @@ class Layout:
         self.kinds: Final = [kinds[field.split(":")[1]] for field in fields.split()]
 
     def writing(self, values: Sequence[str], scope: Scope) -> list[str]:
-        """The lines that return the bytes of a message. `values` are the expressions of its fields. EINVAL for a number
-        that its field cannot hold."""
+        """Return source lines that encode a message, given an expression for each field in `values`.
+
+        The generated code raises EINVAL for a number that does not fit its field.
+        """
         packed = []
         for place, (kind, value) in enumerate(zip(self.kinds, values, strict=True)):
             scope[f"pack{place}"] = kind.pack
@@ -63,8 +65,11 @@ class Layout:
         ]
 
     def reading(self, scope: Scope, unread: Sequence[str] = ()) -> list[str]:
-        """The lines that read a message, and put its fields into v0, v1 and so on. ProtocolError if it cannot be read;
-        OSError if a value is not allowed. `unread`: fields of fixed size that stay bytes."""
+        """Return source lines that decode a message into the variables v0, v1 and so on.
+
+        The generated code raises `ProtocolError` for a malformed message and `OSError` for an invalid value. The
+        fixed-size fields named in `unread` are left as bytes.
+        """
         lines = []
         for first, last in self._runs():
             if self.kinds[first].format:
@@ -72,7 +77,7 @@ class Layout:
                 values = "".join(f"v{place}, " for place in range(first, last))
                 lines += [
                     "start = reader.position",
-                    f"if start + {form.size} > reader.end: reader.fixed(form{first})",  # which says what is missing
+                    f"if start + {form.size} > reader.end: reader.fixed(form{first})",  # raises with details
                     f"{values}= form{first}.unpack_from(reader.data, start)",
                     f"reader.position = start + {form.size}",
                 ]
@@ -85,11 +90,11 @@ class Layout:
         return lines
 
     def zeros(self, first: int) -> bytes:
-        """The fields of a failed fop, from `first` on."""
+        """Return the encoded fields of a failed fop, starting at index `first`."""
         return b"".join(map(_zero, self.kinds[first:]))
 
     def _runs(self) -> Iterator[tuple[int, int]]:
-        """The places of neighbouring fields of fixed size, and those of each other field."""
+        """Yield the index range of each run of adjacent fixed-size fields and of each variable-size field."""
         first = 0
         while first < len(self.kinds):
             last = first
@@ -103,7 +108,7 @@ class Layout:
 
 
 def function(head: str, lines: Sequence[str], scope: Scope) -> Callable[..., Any]:
-    """Compile a function. `head` is its name with its parameters."""
+    """Compile a function. `head` is its name and parameter list."""
     exec("\n    ".join([f"def {head}:", *lines]), scope)
     made: Callable[..., Any] = scope[head.partition("(")[0]]
     return made

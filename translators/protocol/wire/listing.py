@@ -1,4 +1,4 @@
-"""Directory listings on the wire: a linked list of entries, with attributes (READDIRP) or without (READDIR)."""
+"""The wire format of directory listings: a linked list of entries, with (READDIRP) or without (READDIR) attributes."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from .layout import Kind
 from .xdr import PADDING, WORD, Reader, opaque
 
 HEAD = Struct(">IQQII")
-"""The mark 1 for "one more entry", inode number, offset of the next entry, length of the name, dirent type."""
+"""The marker 1 ("an entry follows"), inode number, offset of the next entry, name length and dirent type."""
 USED = Struct(">12xQ4xII")
-"""The offset and the type out of HEAD, and the length that stands before the name."""
+"""The offset and type from `HEAD`, and the length prefix of the name."""
 ANOTHER, END = WORD.pack(1), WORD.pack(0)
 UNKNOWN_INO = 1 << 32
-"""Part of the inode number of an entry whose gfid is not known. It must not be 0: a C library would skip the entry."""
+"""Set in the inode number of an entry with an unknown gfid. The C library would skip an entry with inode 0."""
 DOTS = (b".", b"..")
 
 
@@ -40,7 +40,7 @@ def _pack(entries: list[Entry], plus: bool) -> bytes:
 
 
 def _unpack(reader: Reader, plus: bool) -> list[Entry]:
-    """The entries, with `.` and `..`: the caller needs their offsets to go on behind them."""
+    """Decode the entries, including `.` and `..`, because the caller needs their offsets to continue after them."""
     entries: list[Entry] = []
     data, at = bytes(reader.data), reader.position
     try:

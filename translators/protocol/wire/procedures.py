@@ -1,4 +1,4 @@
-"""`Procedure`: one row of the table, compiled. It turns a fop's arguments and its reply into bytes, and back."""
+"""`Procedure`: a compiled row of the fop table, which encodes and decodes the fop's arguments and reply."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from .table import ROWS, Row
 from .xdr import Reader
 
 ANONYMOUS = -2
-"""The number of an fd that is not open at the server. A fop on it acts on the gfid."""
+"""The number of an fd that is not open on the server. A fop on it acts on the gfid."""
 
 Number = Callable[[Fd], int]
 Resolve = Callable[[Gfid, int], Fd]
@@ -45,21 +45,21 @@ Values = list[Any]
 
 ALL_KINDS = {**KINDS, "listing": LISTING, "listing-plus": LISTING_PLUS}
 SIGN = 0x80
-"""The bit in the first byte of op_ret that says that the fop has failed."""
+"""The sign bit in the first byte of op_ret, which is set if the fop failed."""
 RESULT: Final = Struct(">ii")
-"""op_ret and op_errno: every reply begins with them."""
+"""op_ret and op_errno, with which every reply begins."""
 
 ENOENT_AT_THE_END = errno.ENOENT
-"""The op_errno of a read or a listing that has reached the end."""
+"""The op_errno of a read or a listing that reached the end."""
 
 DONE = "if reader.position != reader.end: reader.done()"
-"""The line behind the last field of a message."""
+"""The generated line that checks for trailing bytes after a message's last field."""
 
 ERRNO_MAX = 4096
 OPENING = frozenset(("open", "create", "opendir"))
 LOCKING = frozenset(("lk", "inodelk", "finodelk", "entrylk", "fentrylk"))
 WAIT, WAIT_FOR_NAME = LockCommand.WAIT, EntryLockCommand.LOCK
-"""The commands that wait until the lock is free."""
+"""The blocking lock commands."""
 
 _OP_RET: dict[type[Any], str] = {
     Data: "len(reply.data)",
@@ -68,11 +68,11 @@ _OP_RET: dict[type[Any], str] = {
     Target: "len(reply.target)",
     Entries: "len(reply.entries)",
 }
-"""The op_ret of a fop that has succeeded, by the class of its reply. It is 0 for all others."""
+"""The expression for the op_ret of a successful fop, by reply class. It is 0 for all other classes."""
 
 
 class Procedure:
-    """One fop on the wire. Its functions are compiled when the first such message is written or read."""
+    """The wire format of one fop. Each function is compiled on first use."""
 
     def __init__(self, row: Row) -> None:
         self.number: Final = row.number
@@ -80,7 +80,7 @@ class Procedure:
         self.releases: Final = row.fop in ("release", "releasedir")
         self.opens: Final = row.fop in OPENING
         self.asks_for_bytes: Final = row.reply_class in (Data, Entries)
-        """A read or a listing: its second argument is the number of bytes that the reply may have."""
+        """True for a read or a listing, whose second argument is the maximum size of the reply in bytes."""
         self.lists: Final = row.reply_class is Entries
         self.reads: Final = row.reply_class is Data
         self._parameters = _parameters_of(row.fop)
@@ -88,13 +88,13 @@ class Procedure:
         self.locks: Final = row.fop in LOCKING
         self._command_at = self._parameters.index("command") if "command" in self._parameters else None
         self.data_at: Final = self._parameters.index("data") if "data" in self._parameters else None
-        """Which argument is the data of a write."""
+        """The index of a write's data argument."""
         head = "op_ret:i32 op_errno:i32 " + ("" if self.reads else "xdata:dict ")
         self._reply = Layout(head + row.reply, ALL_KINDS)
         self._reply_class = row.reply_class
 
     def blocks(self, args: Sequence[Any]) -> bool:
-        """Does this call wait until another client releases its lock?"""
+        """Return whether this call is a blocking lock request."""
         if self._command_at is None:
             return False
         command = args[self._command_at]
@@ -104,7 +104,7 @@ class Procedure:
 
     @cached_property
     def encode_request(self) -> Callable[[Sequence[Any], Number, Xdata | None], bytes]:
-        """The arguments of the fop, without the call, as bytes. The data of a write is sent separately, behind them."""
+        """A function that encodes the fop's arguments, except the `Call`. Write data is sent separately afterwards."""
         paths = self._request.names[:-1]
         scope: Scope = {}
         values = [*(_request_value(path, self._parameters) for path in paths), "xdata"]
@@ -112,7 +112,7 @@ class Procedure:
 
     @cached_property
     def decode_request(self) -> Callable[[Reader], Values]:
-        """The checked values of a request. The last one is xdata; in a write, the data follows it."""
+        """A function that decodes and validates a request's values. They end with xdata and, in a write, the data."""
         names = self._request.names
         scope: Scope = {"payload": _payload}
         lines, values = self._request.reading(scope), [f"v{place}" for place in range(len(names))]
@@ -128,7 +128,10 @@ class Procedure:
 
     @cached_property
     def arguments(self) -> Callable[[Values, Resolve], list[Any]]:
-        """The arguments of the fop. `resolve` finds the fd of a number. An fd that is to be opened is left out."""
+        """A function that builds the fop's arguments from the decoded values.
+
+        `resolve` maps an fd number to its fd. An fd that the fop is about to open is omitted.
+        """
         names = [name for name in self._parameters if not (name == "fd" and self.opens)]
         made = ", ".join(_argument(name, self._request.names[:-1]) for name in names)
         scope: Scope = {"Loc": Loc, "NULL_GFID": NULL_GFID, "looked_up": _looked_up}
@@ -138,8 +141,10 @@ class Procedure:
 
     @cached_property
     def encode_reply(self) -> Callable[[Any, int], bytes]:
-        """The reply of a fop as bytes. The data of a read is sent separately, behind them. The number is that of the fd
-        that the fop has opened."""
+        """A function that encodes the fop's reply, given the number of any fd that the fop opened.
+
+        Read data is sent separately after the reply.
+        """
         op_errno = f"{ENOENT_AT_THE_END} if reply.end else 0" if self.asks_for_bytes else "0"
         values = [_OP_RET.get(self._reply_class, "0"), op_errno]
         values += [self._reply_value(name) for name in self._reply.names[2:]]
@@ -147,7 +152,7 @@ class Procedure:
         return function("encode_reply(reply, number)", self._reply.writing(values, scope), scope)
 
     def _reply_value(self, name: str) -> str:
-        """How one field is taken from the fop's reply."""
+        """Return the expression that extracts one field from the fop's reply."""
         if name.startswith("="):
             return name[1:]
         if name == "fd" and self.opens:
@@ -155,7 +160,7 @@ class Procedure:
         return "len(reply.data)" if name == "size" and self.reads else f"reply.{name}"
 
     def encode_failure(self, code: int) -> bytes:
-        """The reply of a failed fop. It has all fields, with empty values: clients rely on its length."""
+        """Encode the reply of a failed fop. All fields are present but empty, because clients rely on its length."""
         return RESULT.pack(-1, code) + self._empty_reply
 
     @cached_property
@@ -164,17 +169,17 @@ class Procedure:
 
     @cached_property
     def decode_reply(self) -> Callable[[Reader], Any]:
-        """The fop's reply. Raises its OSError if it has failed."""
+        """A function that decodes the fop's reply, or raises its `OSError` if the fop failed."""
         return self._reads_reply("decode_reply(reader)", "{}")
 
     @cached_property
     def decode_brief(self) -> Callable[[Reader], Any]:
-        """The same without the attributes of parents, for a caller that wants none. GlusterFS always sends them."""
+        """Like `decode_reply`, but skips the parent attributes, which GlusterFS sends even if the caller needs none."""
         return self._reads_reply("decode_brief(reader)", "{}", [name for name in self._reply.names if "parent" in name])
 
     @cached_property
     def decode_opened(self) -> Callable[[Reader], tuple[Any, int]]:
-        """(reply, number of the fd) of a fop that opens one."""
+        """A function that returns `(reply, fd number)` for a fop that opens an fd."""
         return self._reads_reply("decode_opened(reader)", f"{{}}, v{self._reply.names.index('fd')}")
 
     def _reads_reply(self, head: str, result: str, unread: Sequence[str] = ()) -> Callable[[Reader], Any]:
@@ -194,13 +199,13 @@ class Procedure:
 
 
 def _failure(reader: Reader) -> OSError:
-    """The error of a fop that has failed."""
+    """Decode the error of a failed fop."""
     _, op_errno = reader.fixed(RESULT)
     return fail(op_errno if 0 < op_errno < ERRNO_MAX else errno.EIO)
 
 
 def _payload(reader: Reader, count: int) -> Buffer:
-    """The data of a read or a write, which stands at the end of its message."""
+    """Return the data of a read or write, which is at the end of its message."""
     data = reader.rest()
     if len(data) != count:
         raise ProtocolError(f"{len(data)} bytes of data, {count} announced")
@@ -211,7 +216,7 @@ def _payload(reader: Reader, count: int) -> Buffer:
 
 
 def _parameters_of(fop: str) -> list[str]:
-    """The names of the fop's parameters, without `self` and the call."""
+    """Return the names of the fop's parameters, without `self` and the call."""
     if not fop:
         return []
     if fop.startswith("release"):
@@ -220,7 +225,7 @@ def _parameters_of(fop: str) -> list[str]:
 
 
 def _request_value(path: str, parameters: Sequence[str]) -> str:
-    """How one field of a request is taken from the arguments of the fop."""
+    """Return the expression that extracts one request field from the fop's arguments."""
     if path.startswith("="):
         return path[1:]
     name, _, part = path.partition(".")
@@ -232,7 +237,7 @@ def _request_value(path: str, parameters: Sequence[str]) -> str:
 
 
 def _argument(name: str, paths: Sequence[str]) -> str:
-    """How one argument of the fop is made of the values of the request."""
+    """Return the expression that builds one fop argument from the request's values."""
     at = {path.partition(".")[2]: f"values[{n}]" for n, path in enumerate(paths) if path.partition(".")[0] == name}
     if "number" in at:
         return f"resolve({at['gfid']}, {at['number']})"

@@ -1,4 +1,4 @@
-"""Record marking: cuts the bytes of a stream into records."""
+"""RPC record marking: splits a byte stream into records."""
 
 from __future__ import annotations
 
@@ -12,15 +12,19 @@ LAST = 0x80000000
 LENGTH = 0x7FFFFFFF
 FRAGMENTS_MAX = 64
 RECORD_BYTES_MAX = 16 * 1024 * 1024 + 64 * 1024
-"""Room for a write of 16 MiB. Clients of GlusterFS send 1 MiB, and more only if an application writes more at once."""
+"""Fits a 16 MiB write. GlusterFS clients send 1 MiB, or more only if an application makes a larger write."""
 REUSED_MIN, REUSED_MAX = 128 << 10, 2 << 20
-"""The buffer of a record of such a length serves the next one, if no caller holds it any more. Otherwise the C library
-may give it back to the system each time, and a long read then takes three times as long."""
+"""A buffer in this size range is reused for the next record once no caller references it.
+
+Otherwise the C library may return the memory to the system each time, which makes a long read three times slower.
+"""
 
 
 class Records:
-    """The records of one stream. It takes memory only for bytes that have arrived: a peer may announce a long record
-    and send none of it."""
+    """The record parser for one stream.
+
+    It allocates memory only for bytes that have arrived, because a peer may announce a long record and never send it.
+    """
 
     __slots__ = ("_fragments", "_last", "_length", "_mark", "_record", "_spare", "_unheld", "_wanted", "limit")
 
@@ -29,7 +33,7 @@ class Records:
         self._mark = b""
         self._record: bytearray | None = None
         self._length = 0
-        """How much of `_record` is filled."""
+        """The number of bytes of `_record` that are filled."""
         self._spare = bytearray()
         self._unheld = getrefcount(self._spare)
         self._wanted = 0
@@ -38,16 +42,18 @@ class Records:
 
     @property
     def partial(self) -> bool:
-        """A record has begun and is not complete."""
+        """True if a record has started but is incomplete."""
         return self._record is not None or bool(self._mark)
 
     def feed(self, data: Buffer) -> list[Buffer]:
-        """Take the next bytes, in a piece of any size, and return the records that are complete now. They are copies:
-        `data` may change after the call."""
+        """Consume a chunk of any size and return the records that it completes.
+
+        The records are copies, so `data` may be modified after the call.
+        """
         position, end = 0, len(data)
         records: list[Buffer] = []
         if self._record is None and not self._mark:
-            if 4 < end <= self.limit and WORD.unpack_from(data)[0] == LAST + end - 4:  # one record, and no more
+            if 4 < end <= self.limit and WORD.unpack_from(data)[0] == LAST + end - 4:  # exactly one record
                 return [bytes(data[4:])]
             position = self._take_whole(data, end, records)
         while position < end:
@@ -77,7 +83,7 @@ class Records:
         return records
 
     def _take_whole(self, data: Buffer, end: int, records: list[Buffer]) -> int:
-        """The usual case: take the records that are there from end to end. Returns where the first other one begins."""
+        """Fast path: append the complete records at the start of `data`, and return the position after them."""
         position = 0
         while position + 4 < end:
             until = position + 4 + (WORD.unpack_from(data, position)[0] ^ LAST)
@@ -88,7 +94,7 @@ class Records:
         return position
 
     def _begin(self, mark: int) -> None:
-        """The next fragment."""
+        """Start the next fragment and check the record limits."""
         self._last = bool(mark & LAST)
         self._wanted = mark & LENGTH
         self._fragments += 1
@@ -99,7 +105,7 @@ class Records:
             raise ProtocolError(f"a record in more than {FRAGMENTS_MAX} fragments")
 
     def _buffer(self) -> bytearray:
-        """For the record that begins. A short one gets no long buffer: callers may keep many of them."""
+        """Return a buffer for a new record. A short record never gets a large one, because callers may keep many."""
         if getrefcount(self._spare) != self._unheld or self._wanted < len(self._spare) // 2:
             return bytearray()
         spare, self._spare = self._spare, bytearray()
@@ -119,5 +125,5 @@ class Records:
 
 
 def mark(length: int) -> int:
-    """The word before a record of that many bytes, which is sent as one fragment."""
+    """Return the record mark for `length` bytes that are sent as a single fragment."""
     return LAST | length

@@ -1,4 +1,4 @@
-"""RPC headers: of calls, of replies, and the credentials that name the caller."""
+"""RPC call and reply headers, and the credentials that identify the caller."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ FOPS_PROGRAM, FOPS_VERSION = 1298437, 400
 CALLBACK_PROGRAM, CALLBACK_VERSION = 52743234, 1
 PORTMAP_PROGRAM, PORTMAP_VERSION = 34123456, 1
 GLUSTERD_PROGRAM, GLUSTERD_VERSION = 1238463, 2
-"""Questions about volumes, which glusterd answers to any client."""
+"""glusterd's program for volume queries, which any client may call."""
 
 CREDENTIAL_BYTES_MAX = 400
 GROUPS_AND_OWNER_MAX = {AUTH_V2: 95, AUTH_V3: 91}
-"""The most groups and bytes of lock owner together. If there are more, a client drops groups, never the owner."""
+"""Limit on the number of groups plus the lock owner's bytes. Above it, a client drops groups, never the owner."""
 V3_GROUPS_AND_OWNER_MAX = GROUPS_AND_OWNER_MAX[AUTH_V3]
 
 SECOND = 1_000_000_000
@@ -34,8 +34,10 @@ NOBODY = 65534
 
 
 class Accept(IntEnum):
-    """Was a call carried out, and if not, why? Only after SUCCESS a result follows. DENIED is no number of the wire:
-    a reply that denies a call has another form."""
+    """Whether a call was executed, and if not, why. A result follows only after SUCCESS.
+
+    DENIED is not a wire value: a reply that denies a call has a different format.
+    """
 
     DENIED = -1
     SUCCESS = 0
@@ -49,17 +51,19 @@ class Accept(IntEnum):
 # --- calls -----------------------------------------------------------------------------------------------------------
 
 CALL_WORDS = Struct(">8I")
-"""xid, type, RPC version, program, version, procedure, credential flavour, its length."""
+"""xid, type, RPC version, program, version, procedure, credential flavour and credential length."""
 BRIEF = 1 << 31
-"""A flag of the caller next to those of its time stamp: it needs no attributes in the reply (`Call.attributes`).
-GlusterFS has no such flag. A client sends it only if the server has said that it understands it."""
+"""A bit in the timestamp flags: the caller needs no attributes in the reply (`Call.attributes`).
+
+This is a volgraph extension. A client sets it only if the server has advertised support.
+"""
 NO_VERIFIER = bytes(8)
-"""What follows the credential. GlusterFS does not use it."""
+"""The empty verifier that follows the credential. GlusterFS does not use verifiers."""
 
 
 @define
 class CallHeader:
-    """The header of a call. The reader then stands at the arguments."""
+    """The header of a call. After it is parsed, the reader is positioned at the arguments."""
 
     xid: int
     program: int
@@ -94,8 +98,7 @@ FOP_MARK = mark(FOP_HEAD.size - WORD.size)
 
 
 def fop_call(xid: int, procedure: int, call: Call, owner: bytes, length: int, brief: bool = False) -> bytes:
-    """Record mark and head of a file operation. `length` is the number of bytes in its arguments. `brief`: see
-    `BRIEF`."""
+    """Return the record mark and header of a fop call with `length` bytes of arguments. For `brief`, see `BRIEF`."""
     flags = call.stamp_flags | BRIEF if brief else call.stamp_flags
     credential = _credential(call.pid, call.uid, call.gid, flags, call.stamp_ns, owner, *call.groups)
     return FOP_HEAD.pack(FOP_MARK + len(credential) + length, xid, TO_FOPS, procedure) + credential
@@ -103,7 +106,7 @@ def fop_call(xid: int, procedure: int, call: Call, owner: bytes, length: int, br
 
 @lru_cache(maxsize=256)
 def _credential(pid: int, uid: int, gid: int, flags: int, stamp_ns: int, owner: bytes, *groups: int) -> bytes:
-    """With its flavour before it, and the verifier behind it. All messages of a transaction have the same."""
+    """Encode the flavour, credential and verifier. Cached, because all messages of a transaction share them."""
     groups = groups[: max(0, V3_GROUPS_AND_OWNER_MAX - len(owner))]
     seconds, nanoseconds = divmod(stamp_ns, SECOND)
     head = V3_HEAD.pack(pid, uid, gid, flags, nanoseconds, seconds, len(groups))
@@ -114,7 +117,7 @@ PID_OWNER = Struct("<i")
 
 
 def lock_owner(call: Call) -> bytes:
-    """The caller's lock owner. If it has none, its pid takes the place, as in GlusterFS."""
+    """Return the caller's lock owner. If it has none, use its pid, as GlusterFS does."""
     return call.lk_owner or PID_OWNER.pack(call.pid)
 
 
@@ -122,8 +125,10 @@ V2_HEAD = Struct(">iIII")
 
 
 def plain_call(xid: int, program: int, version: int, procedure: int, body: bytes, flavour: int = AUTH_V3) -> bytes:
-    """The whole record of a call that is no file operation: handshake, ping, port map, callbacks (with AUTH_NULL). Its
-    caller is this process itself."""
+    """Return the complete record of a call that is not a fop: handshake, ping, port map or callback (AUTH_NULL).
+
+    The call is made on behalf of this process itself.
+    """
     if flavour == AUTH_V2:
         credential = V2_HEAD.pack(0, 0, 0, 0) + WORD.pack(4) + bytes(4)
     elif flavour == AUTH_V3:
@@ -141,7 +146,7 @@ V3_HEAD = Struct(">iIIIIQI")
 
 
 def read_credential(header: CallHeader, client: str) -> Call | None:
-    """The caller, as a call without xdata. With AUTH_NULL it is the user nobody. None for an unknown flavour."""
+    """Return the caller as a `Call` without xdata, or None for an unknown flavour. AUTH_NULL maps to `NOBODY`."""
     if header.flavour == AUTH_NULL:
         return Call(NOBODY, NOBODY, client=client)
     if header.flavour not in GROUPS_AND_OWNER_MAX:
@@ -152,7 +157,7 @@ def read_credential(header: CallHeader, client: str) -> Call | None:
 
 @lru_cache(maxsize=1024)
 def _caller(flavour: int, credential: bytes) -> tuple[int, int, tuple[int, ...], int, bytes, int, int]:
-    """User, group, further groups, pid, lock owner, time stamp and its flags. Most calls of a client have the same."""
+    """Decode `(uid, gid, groups, pid, lock owner, timestamp, flags)`. Cached, because a client's calls repeat them."""
     reader = Reader(credential)
     stamp_ns = flags = 0
     if flavour == AUTH_V3:
@@ -179,24 +184,24 @@ REPLY_WORDS = Struct(">6I")
 """xid, type, reply status, verifier flavour, verifier length, accept status."""
 MARKED_REPLY = Struct(">7I")
 ACCEPTED = REPLY_WORDS.pack(0, REPLY, 0, 0, 0, Accept.SUCCESS)[4:]
-"""All of them but the xid, if the call was carried out."""
+"""The `REPLY_WORDS` after the xid for a call that was executed."""
 DENIED, AUTH_ERROR, BAD_CREDENTIAL = 1, 1, 1
 DENIED_REPLY = Struct(">5I")
-"""xid, type, DENIED, AUTH_ERROR, and what is wrong with the credential."""
+"""xid, type, DENIED, AUTH_ERROR and the reason why the credential was rejected."""
 
 
 def reply(xid: int, length: int, status: int = Accept.SUCCESS) -> bytes:
-    """Record mark and head of a reply. `length` is the number of bytes in its result."""
+    """Return the record mark and header of a reply with `length` bytes of result."""
     return MARKED_REPLY.pack(mark(REPLY_WORDS.size + length), xid, REPLY, 0, 0, 0, status)
 
 
 def denied(xid: int) -> bytes:
-    """The whole record of a reply that refuses the credential."""
+    """Return the complete record of a reply that rejects the credential."""
     return REPLY_WORDS.pack(mark(REPLY_WORDS.size - 4), xid, REPLY, DENIED, AUTH_ERROR, BAD_CREDENTIAL)
 
 
 def parse_reply(reader: Reader) -> tuple[int, int, int]:
-    """(xid, CALL or REPLY, accept status) of a record from a server. The reader then stands at the result."""
+    """Return `(xid, CALL or REPLY, accept status)` of a record from a server, leaving the reader at the result."""
     if reader.data[4 : REPLY_WORDS.size] == ACCEPTED:
         reader.position = REPLY_WORDS.size
         return WORD.unpack_from(reader.data)[0], REPLY, 0

@@ -1,16 +1,16 @@
-"""The file operations on the wire: one row for each. Client and server know no more of them than this table.
+"""The wire format of the fops, one row each. Both client and server derive their encoding from this table.
 
-A request is a list of `path:kind`, in the order of the wire. A path leads to an argument of the fop, or to part of it:
+A request is a list of `path:kind` in wire order. A path selects an argument of the fop, or part of one:
 
     loc.parent, flock.type    an attribute of the argument
-    fd.number                 the server's number of the fd
+    fd.number                 the server's number for the fd
     data.size                 the length of the data
     name.given                0 if the argument is None, else 1
     =0                        no argument: always 0
 
-After these fields, every request has its xdata, and a write its data.
+These fields are followed by xdata and, in a write, by the data.
 
-A reply is a list of `field:kind`, with the fields of the reply's class. op_ret, op_errno and xdata stand before them.
+A reply is a list of `field:kind` that names fields of the reply class. op_ret, op_errno and xdata precede them.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from volgraph.graph.lazy_attrs import frozen
 
 @frozen
 class Row:
-    """`fop` is empty if volgraph has no such operation. The server then answers with EOPNOTSUPP."""
+    """One wire procedure. `fop` is empty if volgraph does not implement it; the server then replies EOPNOTSUPP."""
 
     number: int
     fop: str

@@ -1,9 +1,8 @@
-"""A way in the xdata of a lookup: the server looks whether it still leads to the directory of the name.
+"""The path hint in a lookup's xdata. The server checks that it still leads to the parent directory of the name.
 
-GlusterFS has no such question. A client asks it only if the server has said, when the client attached, that it
-understands it (`handshake.WAYS_KEY`).
+This is a volgraph extension. A client sends it only if the server advertised `handshake.WAYS_KEY` at attach time.
 
-    value      for each directory below the root: its gfid, its name, and a slash
+    value      for each directory below the root: its gfid, its name and a slash
 """
 
 from __future__ import annotations
@@ -17,12 +16,12 @@ GFID_BYTES = 16
 
 
 def encode_way(way: Way) -> bytes:
-    """The last place is left out: the lookup itself has it."""
+    """Encode a path hint. The last component is omitted, because the lookup itself carries it."""
     return b"".join([place.gfid + place.name + b"/" for place in way[:-1]])
 
 
 def decode_way(raw: bytes, last: Loc) -> Way:
-    """The directories of `raw`, and the place `last`."""
+    """Return the directories that are encoded in `raw`, followed by `last`."""
     way: list[Loc] = []
     parent, at = ROOT_GFID, 0
     while at < len(raw):

@@ -1,4 +1,4 @@
-"""XDR, the encoding of all messages: big-endian words, a length before bytes, and padding to a multiple of four."""
+"""XDR, the encoding of all messages: big-endian words, length-prefixed bytes and padding to a multiple of four."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from volgraph.graph import Buffer, ProtocolError
 
 WORD = Struct(">I")
 PADDING = (b"", b"\0\0\0", b"\0\0", b"\0")
-"""What follows n bytes, by n % 4."""
+"""The padding that follows n bytes, indexed by n % 4."""
 
 
 class Reader:
-    """A position in one record. It checks each length before it reads. ProtocolError for a value that runs over the
-    end, and for padding that is not zero."""
+    """A cursor over one record.
+
+    It checks each length before reading, and raises `ProtocolError` for a value that runs past the end or for nonzero
+    padding.
+    """
 
     __slots__ = ("data", "end", "position")
 
@@ -54,7 +57,7 @@ class Reader:
         return bytes(self.data[start:after])
 
     def opaque(self, limit: int) -> bytes:
-        """Bytes of variable length, with their length and padding."""
+        """Read variable-length bytes, consuming their length prefix and padding."""
         data, start = self.data, self.position + 4
         count = int.from_bytes(data[start - 4 : start], "big")
         after = start + count
@@ -69,23 +72,23 @@ class Reader:
         return bytes(data[start:after])
 
     def rest(self) -> Buffer:
-        """All bytes that are left, without a copy."""
+        """Consume and return the remaining bytes, without copying."""
         start, self.position = self.position, self.end
         return self.data[start:]
 
     def done(self) -> None:
-        """ProtocolError if bytes are left."""
+        """Raise `ProtocolError` if any bytes remain."""
         if self.position != self.end:
             raise ProtocolError(f"{self.end - self.position} bytes too many")
 
 
 def opaque(value: bytes) -> bytes:
-    """A length, the bytes, and their padding."""
+    """Encode variable-length bytes with their length prefix and padding."""
     return WORD.pack(len(value)) + value + PADDING[len(value) & 3]
 
 
 def text(value: str) -> bytes:
-    """The bytes of a text. Bytes that are no UTF-8 have become surrogates in `from_text`, and are restored here."""
+    """Encode text as UTF-8, restoring the invalid bytes that `from_text` turned into surrogates."""
     return value.encode("utf-8", "surrogateescape")
 
 
