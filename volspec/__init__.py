@@ -1,15 +1,15 @@
-"""Text to `Spec` and back: the volfile, its YAML form, and errors that say where. Knows no translator.
+"""Parsing and printing of specs, as volfiles or YAML, with positioned errors. Independent of any translator.
 
-To be read in this order:
+Suggested reading order:
 
-    source, volume, spec        a text, the words in it, and the spec as a value
-    printer                     a spec as text
-    problem, errors             what is wrong with a text
-    lookalikes                  characters that came with pasted text
-    decoding                    a text as an editor saved it
-    fill, lexer, parser         a volfile: letters, words, grammar
-    yaml_form                   the same in YAML
-    assembly, reading           checks between the volumes; `parse` and `load`
+    source, volume, spec        source text, words and the `Spec` value
+    printer                     formatting a spec as text
+    problem, errors             error reporting
+    lookalikes                  confusable characters in pasted text
+    decoding                    detection of the text encoding
+    fill, lexer, parser         volfiles: escapes and substitution, tokens, grammar
+    yaml_form                   the YAML reader
+    assembly, reading           checks across volumes; `parse` and `load`
 """
 
 from .assembly import build

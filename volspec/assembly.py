@@ -1,4 +1,4 @@
-"""From volumes to a Spec: checks names and references, the same for volfiles, YAML and Python."""
+"""Assembly of volumes into a `Spec`, with the same name and reference checks for volfiles, YAML and Python."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ VolumeValues = tuple[str, str, Mapping[str, str], Sequence[str]]
 
 @attrs.define(eq=False, repr=False)
 class Draft:
-    """A volume that is being read."""
+    """A volume that is being parsed."""
 
-    name: Word | None  # None: it could not be read
+    name: Word | None  # None if it could not be parsed
     type: Word | None = None
     options: list[Option] = attrs.field(factory=list)
     subvolumes: list[Word] = attrs.field(factory=list)
-    flawed: bool = False  # a part could not be read: an option that seems absent may have been written
+    flawed: bool = False  # a part could not be parsed, so an option that seems absent may have been written
 
 
 class Assembly:
-    """Takes drafts in the order of the file; checks names and references; gives the Spec."""
+    """Collects drafts in file order, checks their names and references, and builds the `Spec`."""
 
     def __init__(self, problems: Problems, *, start: Position | None = FIRST, last_option_wins: bool = False) -> None:
         self.volumes: dict[str, Volume] = {}
-        self.name_lost = False  # as in `Spec`: an unknown subvolume may be that volume
+        self.name_lost = False  # see `Spec.name_lost`: an unknown subvolume may be the unnamed volume
         self._problems = problems
         self._start = start  # where to report a spec without volumes
         self._last_option_wins = last_option_wins
@@ -40,7 +40,7 @@ class Assembly:
         self._flawed: set[str] = set()
 
     def add(self, draft: Draft) -> None:
-        """Check a volume that was read to its end, and add it to the spec."""
+        """Check a completely parsed volume and add it to the spec."""
         self._problems.volume = draft.name.text if draft.name is not None else None
         options = self._options(draft.options)
         self._check_subvolumes(draft)
@@ -62,7 +62,7 @@ class Assembly:
         self.volumes[name] = Volume(draft.name, draft.type or Word(""), options, tuple(draft.subvolumes))
 
     def _options(self, options: list[Option]) -> tuple[Option, ...]:
-        """The options, each key once."""
+        """Return the options with one entry per key. Report duplicates unless the last one is meant to win."""
         kept: dict[str, Option] = {}
         for option in options:
             key = option.key.text
@@ -90,7 +90,7 @@ class Assembly:
             seen.add(name)
 
     def finish(self) -> Spec:
-        """The Spec. Raises `SpecError` with all problems found."""
+        """Return the `Spec`, or raise `SpecError` with all the problems found."""
         self._problems.volume = None
         if not self.volumes and not self._problems.found:
             example = "volumes: {NAME: {type: TYPE}}" if self._problems.source.is_yaml else "volume NAME"
@@ -113,11 +113,11 @@ class Assembly:
 
 
 def build(volumes: Iterable[VolumeValues], filename: str = "<python>") -> Spec:
-    """A Spec from plain values: `(name, type, options, subvolumes)` for each volume, children before parents.
+    """Build a `Spec` from a `(name, type, options, subvolumes)` tuple per volume, children before parents.
 
         build([("a", "storage/posix", {"directory": "/srv/a"}, []), ("top", "debug/trace", {}, ["a"])])
 
-    The values are taken literally: `${name}` is no parameter, and back-ticks run nothing. Raises `SpecError`, without
+    Values are taken literally: `${name}` is not a parameter, and backticks run no command. Raises `SpecError`, without
     positions.
     """
     problems = Problems(Source(filename, ""))

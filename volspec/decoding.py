@@ -1,4 +1,4 @@
-"""From the bytes of a file to its text, however an editor has saved it."""
+"""Decoding of a spec file's bytes, in whichever encoding an editor saved it."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ BYTE_ORDER_MARK = "\ufeff"
 
 
 def decoded(data: str | bytes, filename: str) -> str:
-    """The text without its byte-order mark. UTF-16 is known by that mark, or by the NUL that it has beside each letter;
-    anything else is taken as UTF-8, and bytes that are none stay as they are (`surrogateescape`).
+    """Return the text without its byte-order mark.
 
-    SpecError: the text begins as UTF-16 and does not go on so.
+    UTF-16 is detected by that mark or by a NUL as the second byte. Anything else is decoded as UTF-8, with invalid
+    bytes preserved by `surrogateescape`. Raise `SpecError` if the data starts as UTF-16 but is not valid UTF-16.
     """
     if isinstance(data, bytes):
         marked = data.startswith((BOM_UTF16_LE, BOM_UTF16_BE))
@@ -23,7 +23,7 @@ def decoded(data: str | bytes, filename: str) -> str:
         else:
             data = data.decode(errors="surrogateescape")
     text = data.removeprefix(BYTE_ORDER_MARK)
-    return text if "\n" in text else text.replace("\r", "\n")  # line ends of old Macs
+    return text if "\n" in text else text.replace("\r", "\n")  # classic Mac OS line endings
 
 
 def _from_utf16(data: bytes, codec: str, filename: str) -> str:

@@ -1,4 +1,4 @@
-"""All problems of one spec: how they are collected, and the error that carries them."""
+"""Collection of a spec's problems, and the exception that reports them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from itertools import islice
 
 from .problem import Problem
-from .problem import printable as printable  # other folders import it from here
+from .problem import printable as printable  # re-exported for other packages
 from .source import Position, Source
 from .spec import Spec
 
@@ -16,10 +16,10 @@ COMPARISONS_MAX = 50_000
 
 
 class SpecError(ValueError):
-    """A spec that cannot be used. `problems` lists all that is wrong with it, in order of position.
+    """An invalid spec. `problems` lists everything that is wrong with it, in order of position.
 
-    `partial` has the volumes that could be read, so that `link` can look for more problems in them. `flawed` names
-    those of them that could be read in part only: an option that seems absent there may have been written.
+    `partial` holds the volumes that could be parsed, so that `link` can check them for more problems. `flawed` names
+    those that were only partly parsed: an option that seems absent from them may have been written.
     """
 
     def __init__(
@@ -39,14 +39,14 @@ class Problems:
 
     def __init__(self, source: Source) -> None:
         self.source = source
-        self.volume: str | None = None  # the volume being read
+        self.volume: str | None = None  # the volume being parsed
         self.found: list[Problem] = []
-        self.muted = False  # while the parser skips text that makes no sense anyway
+        self.muted = False  # set while the parser skips text that is already known to be invalid
         self._left_out = False
         self._comparisons = COMPARISONS_MAX
 
     def add(self, message: str, position: Position | None, hint: str | None = None) -> Problem:
-        """Note a problem in the volume being read."""
+        """Record a problem in the current volume."""
         problem = Problem(message, self.source.filename, position, self.volume, hint)
         if self.muted:
             return problem
@@ -58,7 +58,7 @@ class Problems:
         return problem
 
     def nearest(self, word: str, candidates: Iterable[str]) -> str | None:
-        """The candidate that `word` was probably meant to be. None after `COMPARISONS_MAX` comparisons in one spec."""
+        """Return the candidate closest to `word`, or None. Each spec has a budget of `COMPARISONS_MAX` comparisons."""
         if self._comparisons <= 0:
             return None
         compared = list(islice(candidates, CANDIDATES_MAX))
@@ -66,7 +66,7 @@ class Problems:
         return nearest(word, compared)
 
     def raise_found(self, partial: Spec | None = None, flawed: frozenset[str] = frozenset()) -> None:
-        """Raise `SpecError` if anything was found."""
+        """Raise `SpecError` if any problem was recorded."""
         if not self.found:
             return
         found = sorted(self.found, key=lambda problem: problem.position or Position(0, 0))
@@ -77,8 +77,8 @@ class Problems:
 
 
 def nearest(word: str, candidates: Iterable[str]) -> str | None:
-    """The candidate most like `word`; None if none is similar. Looks at the first `CANDIDATES_MAX` candidates."""
-    import difflib  # here: only a mistake needs it
+    """Return the candidate closest to `word`, or None if none is similar. Only the first `CANDIDATES_MAX` count."""
+    import difflib  # imported late: only needed for errors
 
     alike = [
         candidate

@@ -1,11 +1,12 @@
-r"""The special characters of a word: escapes, parameters, and commands in back-ticks.
+r"""Expansion of the special characters in a word: escapes, parameters and commands in backticks.
 
-`${name}` is replaced by a value that the caller gives. The value is never read as spec text: whatever is in it belongs
-to that one word. So a value can add neither volumes nor parameters.
+`${name}` is replaced by a value that the caller supplies. The value is never parsed as spec text and stays within that
+one word, so it cannot inject volumes or parameters.
 
-The two characters `${` themselves are written `\${`. In a volfile that works inside a string only (`"\${"`), where a
-backslash makes any next character literal. In YAML each backslash that stands directly before them is doubled.
-Back-ticks are special in a volfile only.
+A literal `${` is written `\${`. In a volfile this works only inside a string (`"\${"`), where a backslash escapes any
+character. In YAML, each literal backslash directly before `${` must be doubled.
+
+Backticks are special only in volfiles.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _PIECE = rf"""(?xs)
     | (?P<forbidden> [{FORBIDDEN_CLASS}] )
     | [^\\`${FORBIDDEN_CLASS}]++ | \$
 """
-"""Not compiled here, as few specs have such words. `re` keeps what it has compiled."""
+"""Compiled on first use and cached by `re`, because few specs contain such words."""
 _YAML_PARAMETER = rf"(\\*)\$\{{({_NAME}\}})?"
 
 _NO_COMMANDS = (
@@ -43,7 +44,7 @@ _NO_COMMANDS = (
 
 
 class Flaw(Exception):
-    """A word cannot be read. `offset` is the place in the word; `hint` says what to write instead."""
+    """An invalid word. `offset` is the position within the word, and `hint` suggests a correction."""
 
     def __init__(self, message: str, offset: int = 0, hint: str | None = None) -> None:
         super().__init__(message)
@@ -51,7 +52,7 @@ class Flaw(Exception):
 
 
 def texts_of(params: Params) -> dict[str, str]:
-    """TypeError: a value is neither a text nor a path nor a number."""
+    """Convert parameter values to strings. Raise `TypeError` for a value that is not a string, path or number."""
     if not isinstance(params, Mapping):
         raise TypeError(f"params has values by their names: write {{'dir': '/srv'}}, not {params!r:.80}")
     try:
@@ -63,30 +64,30 @@ def texts_of(params: Params) -> dict[str, str]:
 
 
 class Filler:
-    """Reads words with one set of parameters. Each method returns the text, or None if it noted a problem."""
+    """Expands words with one set of parameters. Each method returns the text, or None after recording a problem."""
 
     def __init__(self, problems: Problems, params: Params | None, command_runner: CommandRunner | None) -> None:
         self._problems = problems
         self._params = texts_of(params or {})
         self.unused = set(self._params)
-        """Parameters that were given, but not used by any word so far."""
+        """Parameters that were supplied but that no word has used so far."""
         self.used_at: dict[Position, tuple[str, ...]] = {}
-        """The parameters in each word that has any, by the position of the word."""
+        """The parameters used by each word that has any, keyed by the word's position."""
         self._in_word: list[str] = []
         self._run = command_runner
         self._command_failed = False
-        self._characters_left = FILE_SIZE_MAX  # that parameters and commands may add
+        self._characters_left = FILE_SIZE_MAX  # the remaining budget for parameter and command output
 
     def bare(self, raw: str, position: Position) -> str | None:
-        """A bare word of a volfile."""
+        """Expand an unquoted word of a volfile."""
         return self._word(position, lambda: self._pieces(raw, quoted=False))
 
     def string(self, raw: str, position: Position) -> str | None:
-        """A string of a volfile. `raw` is the text between the quotes, `position` that of the first quote."""
+        """Expand a volfile string. `raw` is the text between the quotes, and `position` that of the opening quote."""
         return self._word(position, lambda: self._pieces(raw, quoted=True))
 
     def scalar(self, text: str, position: Position, *, parameters: bool = True) -> str | None:
-        """A YAML scalar."""
+        """Expand a YAML scalar."""
         return self._word(position, lambda: self._scalar(text, parameters))
 
     def _word(self, position: Position, read: Callable[[], str]) -> str | None:
@@ -159,7 +160,7 @@ class Filler:
             raise Flaw("a back-tick, which would run a command", offset, _NO_COMMANDS)
         if len(text) < 2:
             raise Flaw("a back-tick that is not closed on its line", offset, r'close it, or write "\`" in a string')
-        if self._command_failed:  # the spec cannot be used any more: run no further command
+        if self._command_failed:  # the spec is already invalid, so run no more commands
             return ""
         try:
             output = self._run(text[1:-1])

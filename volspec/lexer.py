@@ -1,7 +1,7 @@
-"""The words of a volfile.
+"""The volfile tokenizer.
 
-A bare word is the longest run of characters other than blank, tab, line end, quote and backslash; a string stands in
-quotes; `#` at the start of a word begins a comment. A string, and a command in back-ticks, ends on its line.
+A bare word is the longest run of characters other than space, tab, line ending, quote and backslash. A string is
+enclosed in double quotes. `#` at the start of a word begins a comment. Strings and backtick commands cannot span lines.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from .fill import Filler
 from .source import KEYWORDS, WORD_SIZE_MAX, Position
 from .volume import Word
 
-_HARD = "\\\\`$\0\ud800-\udfff"  # a word with one of these is read by `Filler`
+_HARD = "\\\\`$\0\ud800-\udfff"  # a word that contains one of these is expanded by `Filler`
 _TOKEN = re.compile(
     rf"""
       \#.*
@@ -36,21 +36,21 @@ _STATEMENT = re.compile(r"[ \t\r]*(?:volume|type|option|subvolume[sS]|end-volume
 
 @attrs.define(eq=False, repr=False)
 class Keyword:
-    """One of `KEYWORDS`, or the end of the file (with no text)."""
+    """One of `KEYWORDS`, or the end of the file, which has empty text."""
 
     text: str
     position: Position
 
 
 class Flawed(Word):
-    """Stands for a word that could not be read. Its problem is noted; the parser can go on behind it."""
+    """A placeholder for an invalid word. Its problem has been recorded, and the parser can continue after it."""
 
 
 Token = Word | Keyword
 
 
 def tokens(text: str, filler: Filler, problems: Problems) -> Iterator[Token]:
-    """The tokens of a volfile. The last one is the end of the file. Words with errors are noted in `problems`."""
+    """Yield the tokens of a volfile, ending with an end-of-file token. Invalid words are recorded in `problems`."""
     string_open = False
     number = 0
     for number, line in enumerate(text.split("\n"), 1):
@@ -77,10 +77,10 @@ def tokens(text: str, filler: Filler, problems: Problems) -> Iterator[Token]:
 
 
 def _inside_open_string(line: str) -> tuple[int, bool]:
-    """For a line that follows a string without an end: where to read on, and whether the string is still open after it.
+    """For a line after an unterminated string, return where to resume and whether the string is still open.
 
-    The string may have been meant to go on in this line. Its rest is skipped, so that the error is reported once. A
-    line that begins with a keyword is no part of the string.
+    The string may have been meant to continue on this line. Its remainder is skipped so that the error is reported only
+    once. A line that starts with a keyword is not part of the string.
     """
     if _STATEMENT.match(line):
         return 0, False

@@ -1,7 +1,7 @@
-"""Characters that look like those of a spec, or like nothing: pasted text has them, from web pages and word processors.
+"""Detection of confusable and invisible characters, which come from text pasted from web pages or word processors.
 
-They may stand in names and values, so they are no error in themselves. But where something is wrong with a line, they
-are probably the cause, and cannot be seen.
+They are valid in names and values, so they are not errors in themselves. But if a line has an error, they are its
+likely cause, and the user cannot see them.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ _DASHES = "\u2010-\u2015\u2212"
 _BLANKS = "\u00a0\u2000-\u200a\u202f\u205f\u3000"
 _INVISIBLE = "\u00ad\u200b-\u200f\u202a-\u202e\u2060\ufeff"
 _QUOTES = "\u201c-\u201f\u00ab\u00bb"
-_APOSTROPHES = "\u2018-\u201b"  # only at an end of a word: others are part of a name
+_APOSTROPHES = "\u2018-\u201b"  # only at either end of a word; elsewhere they are part of a name
 _INSTEAD = {
     f"[{_DASHES}]": "write a plain -",
     f"[{_BLANKS}]": "write a plain blank",
@@ -23,7 +23,7 @@ _INSTEAD = {
 
 
 def lookalike(line: str, *, dashes: bool = True) -> str | None:
-    """The first such character of a line: where it stands, its name, and what to write instead."""
+    """Describe the first such character in a line: its column, its name and what to write instead."""
     if line.startswith("```"):
         return "this line belongs to the page that the text was copied from: remove it"
     if line.isascii():

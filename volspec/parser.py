@@ -1,4 +1,4 @@
-"""The grammar of the volfile.
+"""The volfile parser.
 
     file    : volume+
     volume  : "volume" WORD type options? subvolumes? options? "end-volume"
@@ -6,12 +6,12 @@
     options : ( "option" WORD WORD )+
     subvolumes : "subvolumes" WORD+
 
-Line ends have no meaning in the grammar. They only help to guess what was meant where something is wrong. After an
-error the parser reads on at `volume`, at `end-volume`, or at the next keyword that begins a line. It reports nothing
-more of the line in error, so that each mistake is reported once.
+Line endings are not significant in the grammar and are used only for error recovery. After an error, the parser resumes
+at `volume`, at `end-volume` or at the next keyword that starts a line. It reports no further errors for the same line,
+so that each mistake is reported once.
 
-In the dialect "1.3" the lines of a volume come in any order and number: all subvolumes count, and of an option given
-twice the last value.
+In the "1.3" dialect, the statements of a volume may be repeated and come in any order. Subvolumes accumulate, and the
+last value of a repeated option wins.
 """
 
 from __future__ import annotations
@@ -37,21 +37,21 @@ _STATEMENTS = ("type", "option", "subvolumes", "end-volume")
 
 
 class Parser:
-    """Reads one volfile into an `Assembly`."""
+    """Parses one volfile into an `Assembly`."""
 
     def __init__(self, tokens: Iterator[Token], assembly: Assembly, problems: Problems, *, any_order: bool) -> None:
         self._tokens = tokens
         self._assembly = assembly
         self._problems = problems
         self._any_order = any_order
-        self._draft = Draft(None)  # the volume being read
-        self._line = 0  # of the last token taken
-        self._error_line = 0  # of the last token in error
-        self._unclosed = 0  # volumes interrupted by another `volume`: their `end-volume` may still come
+        self._draft = Draft(None)  # the volume being parsed
+        self._line = 0  # the line of the last token consumed
+        self._error_line = 0  # the line of the last error
+        self._unclosed = 0  # volumes interrupted by another `volume`, whose `end-volume` may still follow
         self._token = next(tokens)
 
     def file(self) -> None:
-        """Read all volumes."""
+        """Parse all volumes."""
         while not self._at(""):
             if self._at("volume"):
                 self._volume(self._take())
@@ -59,7 +59,7 @@ class Parser:
                 self._outside()
 
     def _volume(self, keyword: Token) -> None:
-        """One volume. Its `keyword`, perhaps misspelt, has been taken already."""
+        """Parse one volume. Its `keyword`, which may be misspelt, has already been consumed."""
         name = self._token
         draft = self._draft = Draft(name if type(name) is Word else None, flawed=not isinstance(keyword, Keyword))
         self._problems.volume = name.text if type(name) is Word else None
@@ -81,10 +81,10 @@ class Parser:
         self._draft = Draft(None)
 
     def _end(self) -> None:
-        """Take `end-volume`, or report that it is missing."""
+        """Consume `end-volume`, or report that it is missing."""
         draft = self._draft
         if self._at("end-volume"):
-            self._problems.volume = None  # before the next token is read: it stands outside
+            self._problems.volume = None  # cleared first: the next token is outside the volume
             self._take()
         elif draft.name is None or draft.flawed:
             return
@@ -140,7 +140,7 @@ class Parser:
             word = self._word_after(keyword, "")
 
     def _word_after(self, keyword: Token, wanted: str) -> Word | None:
-        """The next word of the statement that `keyword` began. None, and an error, if the statement ends before it."""
+        """Consume the next word of the statement that `keyword` started, or report its absence and return None."""
         token = self._token
         if not isinstance(token, Keyword):
             self._take()
@@ -157,7 +157,7 @@ class Parser:
         return None
 
     def _value_after(self, keyword: Token, wanted: str) -> Word | None:
-        """The same, where no `=` can stand. If there is one, as other formats have it, the word behind it counts."""
+        """Like `_word_after`, but report and skip a `=` before the value, as other formats would have it."""
         word, behind = self._word_after(keyword, wanted), self._token
         if word is None or word.text != "=" or isinstance(behind, Keyword) or self._begins_line(behind):
             return word
@@ -166,7 +166,7 @@ class Parser:
         return behind
 
     def _unexpected_in_volume(self, word: Word) -> None:
-        """Report a word that stands where a keyword is expected, and skip to the next statement."""
+        """Report a word found where a keyword is expected, and skip to the next statement."""
         draft = self._draft
         continues = not self._begins_line(word)
         self._take()
@@ -185,7 +185,7 @@ class Parser:
 
     def _outside(self) -> None:
         """Report text between volumes, and skip it."""
-        self._problems.muted = not isinstance(self._token, Keyword)  # `_take` reads one more word: not reported
+        self._problems.muted = not isinstance(self._token, Keyword)  # `_take` reads ahead one word; mute its errors
         token = self._take()
         self._problems.muted = False
         if isinstance(token, Keyword):
@@ -202,7 +202,7 @@ class Parser:
         self._assembly.name_lost |= self._skip_to_volume()
 
     def _keyword_outside(self, keyword: Keyword) -> None:
-        if self._unclosed:  # the rest of a volume that another `volume` interrupted: reported there
+        if self._unclosed:  # the rest of a volume that another `volume` interrupted, which was reported there
             self._unclosed -= 1
         elif keyword.text == "end-volume":
             self._error("`end-volume` without a `volume`", keyword, "remove it, or begin the volume with `volume NAME`")
@@ -213,7 +213,7 @@ class Parser:
             self._skip_to_volume()
 
     def _skip_to_volume(self) -> bool:
-        """Skip text outside of volumes. True if it looks like the inside of one, whose `volume` line was not found."""
+        """Skip text outside volumes. Return True if it looks like a volume's body whose `volume` line is missing."""
         inside = False
         self._problems.muted = True
         while not (self._at("volume") or self._at("end-volume") or self._at("")):
@@ -225,13 +225,13 @@ class Parser:
         return inside
 
     def _is_misspelt_keyword(self, word: Word) -> bool:
-        """True for a word at the beginning of a line that was probably meant to be a keyword."""
+        """Return whether `word` starts a line and is probably a misspelt keyword."""
         if not self._begins_line(word) or word.text in self._assembly.volumes:
             return False
         return self._problems.nearest(word.text.lower(), _STATEMENTS) is not None
 
     def _may_read_on(self) -> bool:
-        """True if the next token begins a statement, which can be read whatever was wrong before."""
+        """Return whether the next token starts a statement, so that parsing can resume there after an error."""
         token = self._token
         if not isinstance(token, Keyword):
             return self._is_misspelt_keyword(token)
@@ -253,7 +253,7 @@ class Parser:
         return token
 
     def _error(self, message: str, at: Token, hint: str | None) -> None:
-        """Note a problem, unless that line has one already: both would come from the same mistake."""
+        """Record a problem, unless the line already has one, which would stem from the same mistake."""
         position = _place(at)
         self._draft.flawed = True
         if position.line != self._error_line:

@@ -1,4 +1,4 @@
-"""A spec as text, as a volfile or YAML. Reading the text gives an equal spec."""
+"""Formatting of a spec as a volfile or as YAML. Parsing the output gives an equal spec."""
 
 from __future__ import annotations
 
@@ -9,18 +9,19 @@ from collections.abc import Iterable, Iterator
 from .source import KEYWORDS, UNDECODABLE
 from .volume import Volume, Word
 
-FLOW_WIDTH_MAX = 100  # a longer list of subvolumes is written one to a line
-SIMPLE_KEY_MAX = 1000  # YAML: a key of more than 1,024 characters needs the form with a question mark
+FLOW_WIDTH_MAX = 100  # a longer list of subvolumes is written one per line
+SIMPLE_KEY_MAX = 1000  # YAML requires the explicit `?` form for a key of more than 1,024 characters
 
 _NEEDS_QUOTES = re.compile(r'[ \t"\\`]|\A\#|\A\Z|\$\{')
 _ESCAPED_IN_STRING = re.compile(r'["\\`]|\$(?=\{)')
 _PARAMETER_LIKE = re.compile(r"(\\*)\$\{")
 _PLAIN_IN_YAML = re.compile(r"[A-Za-z_/][A-Za-z0-9_/.@%+-]*")
-_NO_STRINGS = frozenset(["y", "n", "yes", "no", "on", "off", "true", "false", "null"])  # for other readers of YAML
+# other YAML readers would not treat these as strings
+_NO_STRINGS = frozenset(["y", "n", "yes", "no", "on", "off", "true", "false", "null"])
 
 
 def to_vol(volumes: Iterable[Volume]) -> str:
-    """The volumes as a volfile."""
+    """Format the volumes as a volfile."""
     return "\n".join("".join(_volfile_lines(volume)) for volume in volumes)
 
 
@@ -35,14 +36,14 @@ def _volfile_lines(volume: Volume) -> Iterator[str]:
 
 
 def quote(text: str) -> str:
-    """`text` as one word of a volfile, in quotes only if it needs them."""
+    """Format `text` as one volfile word, quoted only if necessary."""
     if text not in KEYWORDS and _NEEDS_QUOTES.search(text) is None:
         return text
     return '"' + _ESCAPED_IN_STRING.sub(r"\\\g<0>", text) + '"'
 
 
 def to_yaml(volumes: Iterable[Volume]) -> str:
-    """The volumes as YAML."""
+    """Format the volumes as YAML."""
     return "volumes:\n" + "".join("".join(_yaml_lines(volume)) for volume in volumes)
 
 
@@ -71,9 +72,9 @@ def _entry(indent: str, key: Word, value: str) -> str:
 
 
 def scalar(text: str) -> str:
-    """`text` as a YAML scalar, without quotes only if every YAML reader takes it for a string.
+    """Format `text` as a YAML scalar, unquoted only if every YAML reader would treat it as a string.
 
-    Bytes that are no UTF-8 are written as `!!binary`: YAML has no other way.
+    Text with bytes that are not valid UTF-8 is written as `!!binary`, the only form that YAML has for them.
     """
     if _PLAIN_IN_YAML.fullmatch(text) and text.lower() not in _NO_STRINGS:
         return text

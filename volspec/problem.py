@@ -1,4 +1,4 @@
-"""One thing that is wrong with a spec, as people read it."""
+"""One problem in a spec, and its formatting for users."""
 
 from __future__ import annotations
 
@@ -12,9 +12,12 @@ LINE_WIDTH_MAX = 100
 
 @attrs.define
 class Problem:
-    """`str()` gives `file:line:column: message`. `render()` adds the line itself, a caret under the place, the volume,
-    the hint (what to write instead) and a character of the line that looks like another one. A problem of a graph made
-    in Python has no position."""
+    """One problem in a spec.
+
+    `str()` returns `file:line:column: message`. `render()` adds the source line with a caret under the position, the
+    volume, the hint (a suggested correction) and any confusable character in the line. A problem in a graph that was
+    built in Python has no position.
+    """
 
     message: str
     file: str
@@ -43,17 +46,17 @@ class Problem:
 
 
 def shown(text: str) -> str:
-    """`text` in quotes for a message: always printable, and shortened."""
+    """Quote `text` for a message, escaping unprintable characters and truncating long text."""
     return repr(text if len(text) <= 80 else text[:77] + "...")
 
 
 def printable(text: str) -> str:
-    """`text` with `?` in place of each character that a terminal might act on or refuse."""
+    """Return `text` with `?` in place of each character that a terminal might interpret or reject."""
     return "".join(char if char.isprintable() else "?" for char in text)
 
 
 def _excerpt(line: str, column: int) -> list[str]:
-    """The part of `line` around `column`, and a line with a caret under that column."""
+    """Return the part of `line` around `column`, and a second line with a caret under that column."""
     start = max(0, column - 1 - LINE_WIDTH_MAX // 2) if len(line) > LINE_WIDTH_MAX else 0
     part = line[start : start + LINE_WIDTH_MAX].rstrip("\r").replace("\t", " ")
     lead = "..." if start else ""

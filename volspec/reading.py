@@ -1,4 +1,4 @@
-"""`parse` and `load`: from text or a file to a Spec."""
+"""`parse` and `load`: reading a `Spec` from text or from a file."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Format = Literal["vol", "yaml"]
 
 YAML_SUFFIXES = (".yaml", ".yml")
 SCHEME = "gluster://"
-"""The beginning of a URL under which a server hands out a spec."""
+"""The URL prefix of a spec that is fetched from a server."""
 
 
 EXAMPLE = "`volume disk type storage/posix option directory /mnt/disk end-volume`"
@@ -38,11 +38,11 @@ def parse(
     format: Format = "vol",
     command_runner: CommandRunner | None = None,
 ) -> Spec:
-    """The spec that `text` holds.
+    """Parse `text` into a `Spec`.
 
-    `params` has the values for `${name}`. `dialect="1.3"` takes the lines of a volume in any order and number. A
-    command in back-ticks is an error unless `command_runner` is given: it gets the text of the command, and returns the
-    output to put in its place. Raises `SpecError` with all problems, each with its position.
+    `params` supplies the values for `${name}`. `dialect="1.3"` allows the statements of a volume to be repeated and to
+    come in any order. A command in backticks is an error unless `command_runner` is given, which receives the command's
+    text and returns the output to substitute. Raises `SpecError` with all problems and their positions.
     """
     if dialect not in ("modern", "1.3") or format not in ("vol", "yaml"):
         raise ValueError(f"dialect is 'modern' or '1.3' and format 'vol' or 'yaml', not {dialect!r} and {format!r}")
@@ -68,7 +68,7 @@ def _read(
     loose = dialect == "1.3"
     assembly = Assembly(problems, last_option_wins=loose)
     if format == "yaml":
-        from .yaml_form import YamlReader  # here: to import yaml takes long, and most specs are volfiles
+        from .yaml_form import YamlReader  # imported late: yaml loads slowly, and most specs are volfiles
 
         YamlReader(text, filler, assembly, problems).file()
     else:
@@ -81,7 +81,7 @@ def _read(
 
 @contextmanager
 def _collector_paused() -> Iterator[None]:
-    """Pause the garbage collector: it would scan all words again and again, and reading a spec leaves no cycles."""
+    """Pause the garbage collector, which would scan all the words repeatedly although parsing creates no cycles."""
     enabled = gc.isenabled()
     gc.disable()
     try:
@@ -92,30 +92,34 @@ def _collector_paused() -> Iterator[None]:
 
 
 def parse_yaml(text: str | bytes, filename: str = "<string>", params: Params | None = None) -> Spec:
-    """The spec that a YAML text holds. Raises `SpecError`."""
+    """Parse YAML text into a `Spec`. Raises `SpecError`."""
     return parse(text, filename, params=params, format="yaml")
 
 
 OF_MOUNT = re.compile(r"([A-Za-z0-9][A-Za-z0-9.-]*|\[[0-9A-Fa-f:.]+\]):/?([A-Za-z0-9_-]+)(/.*)?", re.DOTALL)
-"""`HOST:/VOLUME`, as `mount -t glusterfs` takes it."""
+"""`HOST:/VOLUME`, the syntax of `mount -t glusterfs`."""
 
 
 def not_found(text: str, filename: str = "") -> str:
-    """That there is no such spec, and which may be meant: one beside it with a similar name, or a volume of a cluster.
+    """Return the message for a missing spec, suggesting a similarly named file or a cluster volume if possible.
 
-    `text`: as a person has typed it. `filename`: the same without the path in the volume."""
+    `text` is what the user typed. `filename` is the same without the path inside the volume.
+    """
     meant = _without_path(text) or _beside(filename or text) or in_cluster(text)
     return "No such spec" + (f" (is {meant} meant?)" if meant else "")
 
 
 def _without_path(text: str) -> str:
-    """`mirror.vol` for `mirror.vol:/photos` and `volgraph://mirror.vol:/photos`, as commands and URLs take them."""
+    """Return the spec file, if it exists, in `mirror.vol:/photos` or `volgraph://mirror.vol:/photos`; else ""."""
     spec = text.removeprefix("volgraph://").partition(":/")[0]
     return spec if spec != text and os.path.isfile(spec) else ""
 
 
 def in_cluster(text: str) -> str:
-    """`gluster://nas/photos` for `nas:/photos`, and `gluster://nas/photos:/2020` for `nas:/photos/2020`; else ""."""
+    """Convert `HOST:/VOLUME` syntax to a URL. Return "" for any other text.
+
+    `nas:/photos` becomes `gluster://nas/photos`, and `nas:/photos/2020` becomes `gluster://nas/photos:/2020`.
+    """
     found = OF_MOUNT.fullmatch(text)
     if found is None or found[1].lower().endswith((".vol", *YAML_SUFFIXES)):
         return ""
@@ -123,7 +127,7 @@ def in_cluster(text: str) -> str:
 
 
 def _beside(filename: str) -> str:
-    """The spec beside a missing one whose name is most like it."""
+    """Return the most similarly named spec file in the directory of a missing one, or ""."""
     from difflib import get_close_matches
 
     folder, name = os.path.split(filename)
@@ -141,7 +145,7 @@ def load(
     dialect: Dialect = "modern",
     command_runner: CommandRunner | None = None,
 ) -> Spec:
-    """The spec in a file: YAML if its name ends in .yaml or .yml, else a volfile. Raises `SpecError` or `OSError`."""
+    """Load a spec file: YAML if its name ends in .yaml or .yml, else a volfile. Raises `SpecError` or `OSError`."""
     filename = os.path.expanduser(os.fsdecode(path))
     if filename.startswith(SCHEME):
         hint = "volgraph.open takes it as it is; for a file of it: volgraph show URL --format vol >FILE"
@@ -156,7 +160,7 @@ def load(
         error.strerror = f"Is a directory, and a spec is wanted: a text file, such as {EXAMPLE}"
         raise
     format: Format = "yaml" if filename.lower().endswith(YAML_SUFFIXES) else "vol"
-    # Behind symlinks, so that the spec means the same by each of its names.
+    # Resolve symlinks, so that relative paths in the spec mean the same under each of its names.
     folder = os.path.dirname(os.path.realpath(filename))
     try:
         spec = parse(text, filename, dialect, params, format, command_runner)

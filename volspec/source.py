@@ -1,4 +1,4 @@
-"""The text of a spec: its file, positions in it, and which characters it may hold."""
+"""The source text of a spec: its file name, positions in it and the characters that it may contain."""
 
 from __future__ import annotations
 
@@ -7,25 +7,25 @@ from functools import cached_property
 from typing import NamedTuple
 
 FILE_SIZE_MAX = 64 << 20
-"""Longest spec, in bytes (in characters if it was given as a str)."""
+"""Maximum size of a spec, in bytes (or in characters if it is given as a str)."""
 WORD_SIZE_MAX = 1 << 20
-"""Longest name or value, in characters."""
+"""Maximum length of a name or value, in characters."""
 
 KEYWORDS = frozenset(["volume", "type", "option", "subvolumes", "subvolumeS", "end-volume"])
-"""Words that must be quoted in a volfile when they are meant as a name or a value."""
+"""Words that must be quoted in a volfile to be used as a name or value."""
 
-# Characters that no name or value may hold. A lone surrogate is allowed only if it stands for an undecodable byte
-# (surrogateescape): no other could be written to a file.
+# Characters that no name or value may contain. A lone surrogate is allowed only if it represents an undecodable byte
+# (surrogateescape), because no other can be written to a file.
 FORBIDDEN_CLASS = "\0\r\n\ud800-\udc7f\udd00-\udfff"
-UNDECODABLE = re.compile("[\udc80-\udcff]")  # bytes that are no UTF-8, as `surrogateescape` keeps them
+UNDECODABLE = re.compile("[\udc80-\udcff]")  # invalid UTF-8 bytes, as `surrogateescape` represents them
 FORBIDDEN = re.compile(f"[{FORBIDDEN_CLASS}]")
 
 VOLFILE_LINE_END = re.compile("\n")
-YAML_LINE_END = re.compile("\r\n|[\r\n\x85\u2028\u2029]")  # as YAML 1.1 counts lines
+YAML_LINE_END = re.compile("\r\n|[\r\n\x85\u2028\u2029]")  # the line breaks of YAML 1.1
 
 
 class Position(NamedTuple):
-    """A place in a text. Lines and columns count from 1. A column is one character, or one undecodable byte."""
+    """A position in a text. Lines and columns start at 1. A column is one character or one undecodable byte."""
 
     line: int
     column: int
@@ -35,7 +35,7 @@ FIRST = Position(1, 1)
 
 
 class Source:
-    """A text with the name of its file. Errors show lines of it."""
+    """A spec's text and file name, from which errors quote lines."""
 
     def __init__(self, filename: str, text: str, line_end: re.Pattern[str] = VOLFILE_LINE_END) -> None:
         self.filename = filename
@@ -44,7 +44,7 @@ class Source:
 
     @property
     def is_yaml(self) -> bool:
-        """Hints say what to write in the language of the file."""
+        """True for YAML. Hints use this to suggest corrections in the file's own syntax."""
         return self._line_end is YAML_LINE_END
 
     @cached_property
@@ -52,18 +52,18 @@ class Source:
         return self.split(self.text)
 
     def split(self, text: str) -> list[str]:
-        """`text` in lines, counted as in this source."""
+        """Split `text` into lines, using this source's line endings."""
         return self._line_end.split(text)
 
     def line(self, position: Position | None) -> str | None:
-        """The whole line at `position`, or None where there is none."""
+        """Return the line at `position`, or None if there is none."""
         if position is None or not 1 <= position.line <= len(self._lines):
             return None
         return self._lines[position.line - 1]
 
 
 def forbidden(text: str) -> str | None:
-    """The first forbidden character of `text`, in words; None if there is none."""
+    """Describe the first forbidden character in `text`, or return None if there is none."""
     found = FORBIDDEN.search(text)
     if found is None:
         return None
@@ -72,7 +72,7 @@ def forbidden(text: str) -> str | None:
 
 
 def canonical(text: str) -> str:
-    """`text` with its undecodable bytes decoded where, put together, they are UTF-8 after all."""
+    """Return `text` with any escaped bytes decoded that form valid UTF-8 now that they are adjacent."""
     if UNDECODABLE.search(text) is None:
         return text
     return text.encode(errors="surrogateescape").decode(errors="surrogateescape")

@@ -1,4 +1,4 @@
-"""A whole spec as a value."""
+"""`Spec`: a parsed spec as a value."""
 
 from __future__ import annotations
 
@@ -15,10 +15,9 @@ from .volume import Volume
 
 @attrs.define(eq=False)
 class Spec:
-    """The volumes of a graph, children before parents. `top` is the volume that is used: the last, unless one is
-    chosen.
+    """The volumes of a graph, children before parents. `top` names the volume to use, by default the last.
 
-    Two specs are equal if they have the same volumes in the same order and the same top, wherever they were written.
+    Two specs are equal if they have the same volumes in the same order and the same top, regardless of their source.
     """
 
     volumes: dict[str, Volume]
@@ -26,14 +25,16 @@ class Spec:
     filename: str = "<python>"
     source: Source | None = attrs.field(default=None, repr=False)
     unused_params: frozenset[str] = frozenset()
-    """Parameters that were given, but do not occur in the text."""
+    """Parameters that were supplied but do not occur in the text."""
     name_lost: bool = attrs.field(default=False, repr=False)
-    """Only of a text with mistakes: a volume has no name that can be read, or that of an earlier one. So a volume that
-    seems absent may be there."""
+    """True if a volume's name is invalid or a duplicate, so that a volume that seems absent may exist.
+
+    This happens only in a spec with errors.
+    """
     folder: str | None = attrs.field(default=None, repr=False)
-    """Where relative paths in the spec begin: the folder of its file. None for a text without a file: it has none."""
+    """The base for relative paths: the directory of the spec's file. None if the spec did not come from a file."""
     params_at: dict[Position, tuple[str, ...]] = attrs.field(factory=dict, repr=False)
-    """The names of the parameters that filled each word, by the position of the word."""
+    """The names of the parameters substituted into each word, keyed by the word's position."""
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Spec):
@@ -43,15 +44,15 @@ class Spec:
     __hash__ = None  # type: ignore[assignment]
 
     def to_vol(self) -> str:
-        """This spec as a volfile; `parse` reads it back equal."""
+        """Format this spec as a volfile, which `parse` reads back as an equal spec."""
         return to_vol(self.volumes.values())
 
     def to_yaml(self) -> str:
-        """This spec as YAML; `parse_yaml` reads it back equal."""
+        """Format this spec as YAML, which `parse_yaml` reads back as an equal spec."""
         return to_yaml(self.volumes.values())
 
     def warnings(self) -> list[str]:
-        """Parameters that are given for nothing, and lines where a value probably has a character too many."""
+        """Return warnings about unused parameters, and about values that probably contain a stray character."""
         found = [f"parameter {name}: no ${{{name}}} in this spec" for name in sorted(self.unused_params)]
         for volume in self.volumes.values():
             for option in volume.options:
@@ -63,7 +64,7 @@ class Spec:
         return found
 
     def place_of_path(self, volume: str, path: object) -> str:
-        """Where an option of a volume names this path, as people read it; "" if none does."""
+        """Describe where an option of `volume` names this path, for a message. Return "" if none does."""
         if volume not in self.volumes or not isinstance(path, str):
             return ""
         for option in self.volumes[volume].options:
@@ -76,6 +77,6 @@ class Spec:
     def problem(
         self, message: str, position: Position | None = None, volume: str | None = None, hint: str | None = None
     ) -> Problem:
-        """A problem at the position of a word. For checks that need more than the text, such as those of `link`."""
+        """Return a `Problem` at a word's position, for checks that need more than the text, such as those of `link`."""
         line = self.source.line(position) if self.source is not None else None
         return Problem(message, self.filename, position, volume, hint, line)

@@ -1,4 +1,4 @@
-"""One volume of a spec as it is written: words, and where they stand. Types and options have no meaning here yet."""
+"""One volume of a spec as written: its words and their positions. Types and options are not interpreted here."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from .source import Position
 
 @attrs.define
 class Word:
-    """The text of a name or value, and its position (None if it was made in Python). Words with equal texts are equal.
+    """A name or value and its position, which is None if it was built in Python. Equality compares only the text.
 
-    Bytes that are no UTF-8 stand in `text` as lone surrogates (`surrogateescape`), so that any file name survives.
+    Bytes that are not valid UTF-8 appear in `text` as lone surrogates (`surrogateescape`), so any file name is
+    preserved.
     """
 
     text: str

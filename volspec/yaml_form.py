@@ -8,9 +8,9 @@
         type: cluster/afr
         subvolumes: [a, b]
 
-Every value is taken as its text: `on`, `1` and `~` are words, as in a volfile. The reader takes YAML's events and
-constructs no objects. It refuses aliases and tags (except `!!binary`, which YAML needs for bytes that are no UTF-8) and
-limits the depth.
+Every value is treated as text: `on`, `1` and `~` are words, as in a volfile. The reader consumes YAML parser events and
+constructs no objects. It limits the nesting depth and rejects aliases and tags, except `!!binary`, which YAML needs for
+bytes that are not valid UTF-8.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ from .source import FIRST, Position
 from .volume import Option, Word
 
 DEPTH_MAX = 16
-"""Deepest nesting that is read; a spec needs four levels."""
+"""Maximum nesting depth. A spec needs four levels."""
 
-_Loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # the fast one, where PyYAML was built with libyaml
+_Loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # the fast loader, if PyYAML was built with libyaml
 _UNPRINTABLE = re.compile("[^\t\n\r\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
-_BRACKET = re.compile(r"""\B'[^']*'|"[^"]*"|[\[\]{}]""")  # or a whole quoted text: brackets in it do not count
+_BRACKET = re.compile(r"""\B'[^']*'|"[^"]*"|[\[\]{}]""")  # also matches quoted text, to skip the brackets in it
 _BINARY = "tag:yaml.org,2002:binary"
 _VOLUME_KEYS = ("type", "options", "subvolumes")
 
 
 class _Stop(Exception):
-    """Ends the reading. The problem is noted already."""
+    """Aborts parsing. The problem has already been recorded."""
 
 
 class YamlReader:
-    """Reads one YAML text into an `Assembly`."""
+    """Parses one YAML text into an `Assembly`."""
 
     def __init__(self, text: str, filler: Filler, assembly: Assembly, problems: Problems) -> None:
         self._text = text
@@ -53,12 +53,12 @@ class YamlReader:
         self._assembly = assembly
         self._problems = problems
         self._events: Iterator[yaml.Event] = iter(())
-        self._place = FIRST  # of the last event
-        self._read = 0  # characters, up to the end of the last event
+        self._place = FIRST  # the position of the last event
+        self._read = 0  # characters consumed, up to the end of the last event
         self._depth = 0  # collections open after the last event
 
     def file(self) -> None:
-        """Read all volumes."""
+        """Parse all volumes."""
         if found := _UNPRINTABLE.search(self._text):
             self._unprintable(found)
             return
@@ -76,7 +76,7 @@ class YamlReader:
             hint = "look at the indentation, brackets and quotes here and above"
             hint = "this line begins with a tab: YAML takes blanks only" if tab else hint
             self._problems.add(f"YAML: {printable(str(error.problem or error.context))}", place, hint)
-        except (yaml.YAMLError, ValueError) as error:  # ValueError: an escape for no character, in the slow loader
+        except (yaml.YAMLError, ValueError) as error:  # ValueError: an invalid escape, in the pure-Python loader
             self._problems.add(f"YAML: {printable(str(error))}", self._place)
 
     def _unprintable(self, found: re.Match[str]) -> None:
@@ -86,9 +86,10 @@ class YamlReader:
         self._problems.add(f"YAML: {what}, cannot stand in YAML", self._position_of(found), hint)
 
     def _too_deep_before(self, end: int) -> bool:
-        """Note a problem, and return True, if the text nests too deep between the last event and `end`.
+        """Record a problem and return True if the text nests too deeply between the last event and `end`.
 
-        PyYAML reads ahead of its events. Some releases refuse deep nesting there, each with a message of its own.
+        PyYAML scans ahead of its events. Some releases reject deep nesting at that stage, each with a different
+        message.
         """
         depth = self._depth
         for found in _BRACKET.finditer(self._text, self._read, end):
@@ -106,10 +107,10 @@ class YamlReader:
         before = self._problems.source.split(self._text[: found.start()])
         return Position(len(before), len(before[-1]) + 1)
 
-    # --- the document, from the outside in
+    # --- document structure, outermost first
 
     def _document(self) -> None:
-        self._next()  # the stream's start
+        self._next()  # stream start
         event = self._next()
         if isinstance(event, yaml.StreamEndEvent):
             return
@@ -120,7 +121,7 @@ class YamlReader:
                     self._volumes()
         elif not (isinstance(event, yaml.ScalarEvent) and _is_nothing(event)):
             self._wrong(event, "a spec is a mapping", "write `volumes:` and the volumes below it, indented")
-        self._next()  # the document's end
+        self._next()  # document end
         event = self._next()
         if not isinstance(event, yaml.StreamEndEvent):
             self._problems.add("a second document", self._place, "write all volumes below one `volumes:`")
@@ -173,10 +174,10 @@ class YamlReader:
             if type(word) is Word:
                 draft.subvolumes.append(word)
 
-    # --- parts
+    # --- helpers
 
     def _keys(self, mapping: yaml.Event, known: tuple[str, ...], where: str) -> Iterator[str]:
-        """The known keys of a mapping, each once. The caller reads the value of each key before it takes the next."""
+        """Yield each known key of a mapping once. The caller must consume a key's value before taking the next key."""
         seen = set()
         while not isinstance(event := self._next(), yaml.MappingEndEvent):
             name = event.value if isinstance(event, yaml.ScalarEvent) else None
@@ -195,7 +196,7 @@ class YamlReader:
             self._skip(self._next())
 
     def _word(self, event: yaml.Event, what: str) -> Word:
-        """The word that a scalar holds; `Flawed`, and a problem, if the event is no scalar or cannot be read."""
+        """Return a scalar's word. If the event is not a valid scalar, record a problem and return `Flawed`."""
         place = self._place
         if not isinstance(event, yaml.ScalarEvent):
             self._wrong(event, f"{what} is one word", "give a single value; one with special characters in quotes")
@@ -218,7 +219,7 @@ class YamlReader:
         return self._filler.scalar(octets.decode(errors="surrogateescape"), self._place, parameters=False)
 
     def _wrong(self, event: yaml.Event, message: str, hint: str) -> None:
-        """Note that `event` is of the wrong kind, and skip all of it."""
+        """Record that `event` is of the wrong kind, and skip it and its contents."""
         if isinstance(event, yaml.AliasEvent):
             message, hint = (
                 "an alias (*), which a spec cannot have",
@@ -228,13 +229,13 @@ class YamlReader:
         self._skip(event)
 
     def _skip(self, event: yaml.Event) -> None:
-        """Skip the rest of `event`: all that stands inside it."""
+        """Skip everything that is nested inside `event`."""
         outside = self._depth - isinstance(event, yaml.CollectionStartEvent)
         while self._depth > outside:
             self._next()
 
     def _value(self) -> yaml.Event:
-        """The value of the key just read. If it is empty, problems are reported at the key."""
+        """Return the first event of the current key's value. Problems with an empty value are reported at the key."""
         key_place = self._place
         event = self._next()
         if isinstance(event, yaml.ScalarEvent) and _is_nothing(event):
@@ -264,5 +265,5 @@ def _position(mark: Any) -> Position:
 
 
 def _is_nothing(event: yaml.ScalarEvent) -> bool:
-    """True for the scalar that YAML gives where nothing was written."""
+    """Return whether this is the empty scalar that YAML produces for an omitted value."""
     return event.value == "" and event.implicit[0] and event.style in (None, "")

@@ -1,1 +1,1 @@
-"""Translators that watch, delay or fail fops."""
+"""Translators that trace, delay or fail fops."""

@@ -1,4 +1,4 @@
-"""debug/delay-gen: some fops reach the child late."""
+"""debug/delay-gen: injects delays into selected fops."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""debug/error-gen: some fops fail."""
+"""debug/error-gen: injects errors into selected fops."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def _error_name(value: str) -> str:
 
 
 def _checked(value: Any) -> str:
-    """Python callers may also give a number, such as `errno.EIO`."""
+    """Return the name of an errno that a Python caller gave as a number, such as `errno.EIO`."""
     if value not in errno.errorcode:
         raise ValueError(f"{value!r} is no errno")
     return errno.errorcode[value]
@@ -75,7 +75,7 @@ class ErrorGen(Translator):
     trigger_file: str | None = option(path, default=None, help="fail only while this file exists")
 
     _errno: int | None = attrs.field(init=False, repr=False)
-    """None with `short-write`."""
+    """None for `short-write`."""
     _rates: dict[str, float] = attrs.field(init=False, repr=False)
     _counts: dict[str, int] = attrs.field(init=False, repr=False, factory=dict)
 
@@ -113,5 +113,5 @@ class ErrorGen(Translator):
 
 
 def _with_first_half(call: Any, fd: Any, data: Any, *rest: Any) -> tuple[Any, ...]:
-    """The arguments of a writev with the first half of its data, but at least one byte."""
+    """Return writev arguments with only the first half of the data, but at least one byte."""
     return (call, fd, memoryview(data)[: max(1, len(data) // 2)], *rest)

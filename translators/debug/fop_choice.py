@@ -1,4 +1,4 @@
-"""Options that choose fops: lists of names, which may have a rate each, and a file that switches the node on."""
+"""Option types that select fops by name, optionally with a rate, and the trigger file that activates a node."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from volgraph.graph import FOPS, Seams
 from volgraph.graph.options import OptionType, nearest, percent
 
 GLUSTERFS_SPELLINGS = {"read": "readv", "write": "writev"}
-"""Fops that have another name in GlusterFS's lists. Upper and lower case are the same there."""
+"""Fops that GlusterFS's option lists name differently. Those lists are case-insensitive."""
 
 
 def unknown(kind: str, word: str, nearest_name: str | None) -> ValueError:
-    """The error for a name that does not exist. It suggests the nearest one that does."""
+    """Return the error for an unknown name, suggesting `nearest_name` if there is one."""
     hint = f": did you mean '{nearest_name}'?" if nearest_name else ""
     return ValueError(f"no {kind} is called '{word[:64]}'{hint}")
 
 
 def fop_name(word: str) -> str:
-    """The fop that a word of a list names. ValueError there is none; it suggests the nearest one."""
+    """Return the fop that `word` names. If there is none, raise a `ValueError` that suggests the closest."""
     name = word.strip().lower()
     name = GLUSTERFS_SPELLINGS.get(name, name)
     if name not in FOPS:
@@ -28,7 +28,7 @@ def fop_name(word: str) -> str:
 
 
 def _fop_with_rate(word: str) -> str:
-    """`writev` or `writev:50`, checked and in one spelling."""
+    """Validate and normalize an entry such as `writev` or `writev:50`."""
     name, colon, rate = word.partition(":")
     return f"{fop_name(name)}:{percent.read(rate.strip()):.12g}" if colon else fop_name(name)
 
@@ -53,18 +53,18 @@ _names = _list_of(fop_name)
 _names_with_rates = _list_of(_fop_with_rate)
 
 fop_list = OptionType("comma list of fops", lambda text: _names(text.split(",")), _names)
-"""Read as a tuple of names."""
+"""Parsed into a tuple of fop names."""
 
 fop_rates = OptionType(
     "comma list of fops, each as NAME or NAME:PERCENT",
     lambda text: _names_with_rates(text.split(",")),
     lambda value: _names_with_rates(_words_of(value)),
 )
-"""Read as a tuple of words: `("lookup", "writev:50")`. Python callers may give a mapping: `{"writev": 50}`."""
+"""Parsed into a tuple such as `("lookup", "writev:50")`. Python callers may pass a mapping: `{"writev": 50}`."""
 
 
 def rates(chosen: Iterable[str], usual: float) -> dict[str, float]:
-    """From the words of `fop_rates` to percent by fop. No word means every fop. Fops with 0 percent are left out."""
+    """Convert a `fop_rates` value to a percentage per fop. An empty value selects all fops; rates of 0 are omitted."""
     found = {}
     for word in chosen or FOPS:
         name, _, rate = word.partition(":")
@@ -73,7 +73,7 @@ def rates(chosen: Iterable[str], usual: float) -> dict[str, float]:
 
 
 def switched_on(seams: Seams, trigger_file: str | None) -> bool:
-    """Is there no trigger file in the options, or does it exist?"""
+    """Return True if no trigger file is configured, or if it exists."""
     if trigger_file is None:
         return True
     try:

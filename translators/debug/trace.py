@@ -1,4 +1,4 @@
-"""debug/trace: one line for every fop that passes."""
+"""debug/trace: logs one line per fop."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ log = logging.getLogger("volgraph.trace")
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING}
 TEXT_MAX = 200
-"""The most characters of one argument or result in a line."""
+"""Maximum number of characters shown for one argument or result."""
 
 
 @attrs.define(eq=False)
@@ -61,8 +61,10 @@ class Trace(Translator):
     def relay(
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
-        """The fop starts when it is called, as without this node. A reply that was ready at once is passed on as
-        one."""
+        """Forward and log a fop without changing its timing.
+
+        The fop starts when it is called, as it would without this node, and a ready reply is returned as a ready reply.
+        """
         if fop.__name__ not in self._written:
             unseen: Awaitable[R] = getattr(self.child, fop.__name__)(*args, **kwargs)
             return unseen
@@ -101,7 +103,7 @@ class Trace(Translator):
 
 
 def shown(value: object) -> str:
-    """An argument or a result in few characters."""
+    """Format an argument or result compactly."""
     if isinstance(value, Gfid):
         return value.text
     if isinstance(value, bytes | bytearray | memoryview):
@@ -120,14 +122,14 @@ def shown(value: object) -> str:
 
 
 def _call(call: Call) -> str:
-    """The user, group and lk owner of the caller, and the keys in xdata."""
+    """Format the caller's uid, gid and lock owner, and the xdata keys."""
     keys = f" {list(call.xdata)}" if call.xdata else ""
     owner = f" owner {call.lk_owner.hex()}" if call.lk_owner else ""
     return f"<{call.uid}:{call.gid}{owner}{_cut(keys)}>"
 
 
 def _fields(value: Any) -> str:
-    """The fields of a reply that are not empty. Of attributes only the gfid is shown."""
+    """Format the non-empty fields of a reply. For attributes, only the gfid is shown."""
     parts = []
     for field in attrs.fields(type(value)):
         content = getattr(value, field.name)
@@ -140,7 +142,7 @@ def _fields(value: Any) -> str:
 
 
 def _plain(content: object) -> str:
-    """The text of one field, shortened if it may be long."""
+    """Format one field, truncating it if it is long."""
     short = isinstance(content, bytes | bytearray | memoryview | Mapping | Enum)
     return shown(content) if short else _cut(repr(content))
 

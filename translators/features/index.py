@@ -1,4 +1,4 @@
-"""features/index: accepted, so that stock volfiles load. The heal index is part of the bricks."""
+"""features/index: a no-op, so that stock volfiles load. The bricks keep the heal index themselves."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""features/locks: options for the locks of a brick. The lock table is part of the bricks."""
+"""features/locks: lock options for a brick. The bricks keep the lock table themselves."""
 
 from __future__ import annotations
 

@@ -18,8 +18,10 @@ P = ParamSpec("P")
 CHANGING_FOPS = frozenset(
     name for name, kind in FOPS.items() if kind in (FopKind.DATA, FopKind.METADATA, FopKind.ENTRY) and name != "fsync"
 )
-"""Every fop that changes contents, attributes or names, xattrop included. fsync changes nothing: it makes earlier
-changes durable."""
+"""The fops that modify data, attributes or directory entries, including xattrop.
+
+fsync is not one of them: it only makes earlier changes durable.
+"""
 
 CHANGING_FLAGS = os.O_ACCMODE | os.O_TRUNC | os.O_CREAT
 

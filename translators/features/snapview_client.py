@@ -1,4 +1,4 @@
-"""features/snapview-client: accepted, so that volumes with snapshots load."""
+"""features/snapview-client: a no-op, so that volumes with snapshots load."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""features/utime: every change carries the time at which this client made it."""
+"""features/utime: stamps every change with this client's time."""
 
 from __future__ import annotations
 
@@ -31,14 +31,17 @@ class Utime(Translator):
     noatime: bool = option(boolean, default=True, help="off: reading a file changes the time of its last access")
 
     def detours(self) -> Mapping[str, Callable[..., Awaitable[Any]]]:
-        """Reads pass through here only if they count."""
+        """Intercept `opendir` and `readv` only if they update the atime."""
         return {} if self.noatime else {fop: partial(self._send, fop, Stamp.ATIME) for fop in ("opendir", "readv")}
 
     def _send(self, fop: str, stamp: int, call: Call, *args: Any, **more: Any) -> Any:
         return getattr(self.child, fop)(self._stamped(call, stamp), *args, **more)
 
     def _stamped(self, call: Call, stamp: int) -> Call:
-        """A call that bears a stamp keeps it: a client has made it. A healer (pid below zero) sets the times itself."""
+        """Return the call with a timestamp.
+
+        A call that already has one keeps it, because a client has set it. A healer (negative pid) sets times itself.
+        """
         if call.stamp_flags or call.pid < 0 or not stamp:
             return call
         return stamped(call, self.seams.clock.time_ns(), stamp)
@@ -59,7 +62,7 @@ def _stamp_of(new: NewAttributes) -> int:
 
 
 def _sending(fop: str) -> Callable[..., Any]:
-    """The method for a fop that always changes the same times."""
+    """Return the method for a fop that always updates the same timestamps."""
     stamp = stamp_of(fop)
     return lambda node, *args, **more: node._send(fop, stamp, *args, **more)
 

@@ -1,4 +1,4 @@
-"""Types that are accepted so that stock volfiles load: performance translators, and others of GlusterFS's own."""
+"""No-op stubs for performance translators and other GlusterFS types, so that stock volfiles load."""
 
 from __future__ import annotations
 

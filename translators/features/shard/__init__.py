@@ -1,9 +1,9 @@
-"""features/shard: files are cut into blocks, which are files of their own below `/.shard`.
+"""features/shard: splits files into blocks, which are stored as separate files in `/.shard`.
 
 shard       the fops
-blocks      finding, making, reading, writing and removing the blocks of a file
-sizes       what a file says of itself: the size of its blocks, and its own
-removal     the blocks of a file that has lost its last name
+blocks      looking up, creating, reading, writing and removing a file's blocks
+sizes       the xattrs that hold a file's block size and total size
+removal     deleting the blocks of a file whose last link is gone
 """
 
 from .shard import Shard as Shard

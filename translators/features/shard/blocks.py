@@ -1,4 +1,4 @@
-"""The blocks of a file but for the first one, which is the file itself. Block 3 is `/.shard/GFID.3`."""
+"""A file's blocks other than the first, which is the file itself. Block 3 is stored as `/.shard/GFID.3`."""
 
 from __future__ import annotations
 
@@ -33,41 +33,42 @@ DIRECTORY_NAME = b".shard"
 DIRECTORY = Gfid.from_text("be318638-e8a0-4c6d-977d-7a937aa84806")
 REMOVED_NAME = b".remove_me"
 REMOVED = Gfid.from_text("77dd5a45-dbf5-4592-b31b-b440382302e9")
-"""Both directories have these gfids in every volume."""
+"""Both directories have the same gfids in every volume."""
 
 AT_ONCE = 16
-"""So many blocks of one call are read, written or removed at the same time."""
+"""Maximum number of blocks that one call reads, writes or removes concurrently."""
 NAMED_MAX = 1024
-"""If more blocks than that may exist, the directory of all blocks is listed to find those that do."""
+"""If more blocks than this may exist, `/.shard` is listed to find them instead of trying each name."""
 REMEMBERED_MAX = 1 << 17
 
 GONE = frozenset((errno.ENOENT, errno.ESTALE))
 
 
 def by_itself(call: Call, fop: str = "", xdata: Xdata | None = None) -> Call:
-    """The call of this translator itself, on behalf of a caller whose rights have been checked: blocks belong to
-    root."""
+    """Return an internal call, made as root for a caller whose permissions have been checked. Root owns the blocks."""
     flags = stamp_of(fop) if call.stamp_flags else 0
     return Call(0, 0, (), call.pid, call.lk_owner, call.client, xdata, call.stamp_ns, flags, False)
 
 
 @define(eq=False)
 class Blocks:
-    """Every method takes the gfid of the whole file, and the numbers of its blocks, from 1 on."""
+    """Access to the blocks. Methods take the gfid of the whole file and block numbers, which start at 1."""
 
     shard: Translator
     _gfids: dict[tuple[Gfid, int], Gfid] = field(factory=dict)
     _files: dict[Gfid, Gfid] = field(factory=dict)
-    """By the gfid of a block, that of its file."""
+    """Maps a block's gfid to its file's gfid."""
     has_directory: bool = False
-    """`/.shard` is known to exist."""
+    """True once `/.shard` is known to exist."""
 
     def file_of(self, block: Gfid) -> Gfid | None:
         return self._files.get(block)
 
     async def side_by_side(self, work: Iterable[Coroutine[Any, Any, R]]) -> list[R]:
-        """Do all, `AT_ONCE` at a time, and return the results in order. After an error no further work begins. The
-        error is raised when all that has begun is over."""
+        """Run the coroutines, at most `AT_ONCE` concurrently, and return their results in order.
+
+        After an error no more are started. The first error is raised once those already started have finished.
+        """
         results: list[R] = []
         errors: list[OSError] = []
         under_way: deque[Awaitable[R]] = deque()
@@ -94,7 +95,7 @@ class Blocks:
     # --- one block ---------------------------------------------------------------------------------------------------
 
     async def find(self, call: Call, gfid: Gfid, number: int) -> Gfid | None:
-        """None: there is no such block, and it reads as zeros."""
+        """Return a block's gfid, or None if the block does not exist and therefore reads as zeros."""
         known = self._gfids.get((gfid, number))
         if known is not None:
             return known
@@ -112,14 +113,14 @@ class Blocks:
             new = self.shard.seams.new_gfid()
             if await self.make_file(call, place_of(gfid, number), {"gfid-req": new}):
                 return self._remember(gfid, number, new)
-            found = await self.find(call, gfid, number)  # another client has made it
+            found = await self.find(call, gfid, number)  # another client created it
         return found
 
     async def make_file(self, call: Call, loc: Loc, xdata: dict[str, Any]) -> bool:
-        """Make a file in one of the two directories, and the directories if this is the first one. False: it exists.
+        """Create a file in `/.shard` or `/.shard/.remove_me`, and the directories if needed. Return False if it exists.
 
-        By `create`, not by `mknod`: below a distribute, a brick of GlusterFS takes the layout that comes with a mknod
-        for an attribute of the file, and drops the others.
+        This uses `create` rather than `mknod`. Below a distribute, a GlusterFS brick mistakes the layout that
+        accompanies a mknod for an xattr of the file, and drops the other xattrs.
         """
         making, fd = by_itself(call, "create", xdata), Fd(flags=os.O_RDWR)
         child = self.shard.child
@@ -137,8 +138,11 @@ class Blocks:
         return True
 
     async def provide_directory(self, call: Call) -> None:
-        """Make `/.shard`, unless it exists. Without it a client of GlusterFS reads every file that is cut as zeros,
-        also one that has only its first block. The lookup lets a distribute make it on bricks that lack it."""
+        """Create `/.shard` unless it exists.
+
+        Without it, a GlusterFS client reads every sharded file as zeros, even one that has only its first block. The
+        lookup lets a distribute create the directory on bricks that lack it.
+        """
         try:
             await self.shard.child.lookup(by_itself(call), Loc(parent=ROOT_GFID, name=DIRECTORY_NAME))
         except OSError as error:
@@ -152,7 +156,7 @@ class Blocks:
         self.has_directory = True
 
     async def _make_directories(self, call: Call) -> None:
-        """Another client may do the same at the same time."""
+        """Create both directories, tolerating another client that does so concurrently."""
         for parent, name, gfid in ((ROOT_GFID, DIRECTORY_NAME, DIRECTORY), (DIRECTORY, REMOVED_NAME, REMOVED)):
             making = by_itself(call, "mkdir", {"gfid-req": gfid})
             try:
@@ -164,7 +168,7 @@ class Blocks:
     async def use(
         self, call: Call, gfid: Gfid, number: int, fop: Callable[[Fd], Awaitable[R]], make: bool = False
     ) -> R | None:
-        """Call a fop on one block. None: it does not exist, and was not to be made."""
+        """Call a fop on one block. Return None if the block does not exist and `make` is false."""
         while True:
             block = await (self._find_or_make if make else self.find)(call, gfid, number)
             if block is None:
@@ -174,16 +178,16 @@ class Blocks:
             except OSError as error:
                 if error.errno not in GONE:
                     raise
-                self.forget(gfid, number)  # another client has removed it since
+                self.forget(gfid, number)  # another client has removed it since the lookup
 
     async def read(self, call: Call, gfid: Gfid, number: int, size: int, offset: int) -> Buffer:
-        """What the block has there. It is shorter than the range where the block ends before."""
+        """Read a range of a block. The result is short if the block ends earlier, and empty if it is missing."""
         reading = by_itself(call)
         data = await self.use(call, gfid, number, lambda fd: read_in_full(self.shard.child, reading, fd, size, offset))
         return b"" if data is None else data
 
     async def write(self, call: Call, gfid: Gfid, number: int, data: memoryview, offset: int, flags: int) -> int:
-        """As `write_to`. The block is made if it is missing."""
+        """Like `write_to`, but look up the block and create it if it is missing."""
         writing = by_itself(call, "writev")
         taken = await self.use(
             call, gfid, number, lambda fd: self.write_to(writing, fd, data, offset, flags), make=True
@@ -191,9 +195,11 @@ class Blocks:
         return taken or 0
 
     async def write_to(self, call: Call, fd: Fd, data: memoryview, offset: int, flags: int) -> int:
-        """Write to one block, the first one or another, with messages side by side. Returns by how much it takes more
-        space. After an error a part of the bytes may be written."""
-        call.attributes = True  # they tell the space
+        """Write to one block (which may be the first) with concurrent messages. Return the growth in allocated space.
+
+        After an error, part of the data may have been written.
+        """
+        call.attributes = True  # needed to compute the allocated space
 
         async def write(start: int) -> Written:
             part = data[start : start + MESSAGE_BYTES]
@@ -210,7 +216,7 @@ class Blocks:
     # --- many blocks -------------------------------------------------------------------------------------------------
 
     async def existing(self, call: Call, gfid: Gfid, numbers: range) -> Sequence[int]:
-        """Those of the blocks that may exist, in order. For a few this costs nothing, and tells nothing."""
+        """Return the blocks in `numbers` that may exist, in order. A short range is returned unchecked, without I/O."""
         if len(numbers) <= NAMED_MAX:
             return numbers
         found = []
@@ -247,7 +253,7 @@ class Blocks:
         await self.side_by_side(remove(number) for number in await self.existing(call, gfid, numbers))
 
     async def cut(self, call: Call, gfid: Gfid, block_size: int, size: int, before: int) -> None:
-        """Remove the bytes behind the new size of a file."""
+        """Remove the data beyond a file's new size from its blocks."""
         number, left = divmod(size, block_size)
         if number and left:
             cutting = by_itself(call, "ftruncate")
@@ -255,7 +261,7 @@ class Blocks:
         await self.remove(call, gfid, range(max(number + bool(left), 1), -(-before // block_size)))
 
     async def sync(self, call: Call, gfid: Gfid, numbers: Collection[int], datasync: int) -> None:
-        """Afterwards these blocks and their names survive a loss of power."""
+        """Make these blocks and their directory entries durable."""
         if not numbers:
             return
         syncing = by_itself(call)
@@ -271,7 +277,7 @@ class Blocks:
         finally:
             self.shard.child.release(fd)
 
-    # --- what is known of their gfids --------------------------------------------------------------------------------
+    # --- gfid cache ---------------------------------------------------------------------------------------------------
 
     def _remember(self, gfid: Gfid, number: int, block: Gfid) -> Gfid:
         if len(self._gfids) >= REMEMBERED_MAX:

@@ -1,8 +1,8 @@
-"""The blocks of a file that has lost its last name.
+"""Crash-safe deletion of the blocks of a file whose last link is removed.
 
-Before the name goes, a marker is put into `/.shard/.remove_me`: a file whose name is the gfid, and which bears the
-sizes. The blocks go when no program of this client has the file open any more. If the client dies before, another one
-finds the marker, and removes the blocks.
+Before the link is removed, a marker is created in `/.shard/.remove_me`: a file that is named after the gfid and carries
+the size xattrs. The blocks are deleted once the file is no longer open on this client. If the client dies first,
+another client finds the marker and deletes the blocks.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from .blocks import GONE, REMOVED, Blocks, by_itself
 from .sizes import ASKED, SIZE_KEY, Size, block_size_in, xattrs_of
 
 FIRST_SECONDS = 10.0
-"""When a client first looks for markers that others have left. A command that is done sooner need not look."""
+"""Delay before the first scan for markers that other clients left. A command that finishes sooner does not scan."""
 PAUSE_SECONDS = 600.0
 AGAIN_SECONDS = 1.0
-"""A brick may still be closing the file."""
+"""Delay between attempts, because a brick may still be closing the file."""
 ATTEMPTS = 3
 
 
@@ -30,28 +30,30 @@ ATTEMPTS = 3
 class Removal:
     blocks: Blocks
     open_here: set[Gfid] = field(factory=set)
-    """Files without a name that a program of this graph has open."""
+    """Unlinked files that are still open through this graph."""
 
     async def announce(self, call: Call, gfid: Gfid, block_size: int, length: int) -> None:
         xdata = {"gfid-req": self.blocks.shard.seams.new_gfid(), **xattrs_of(block_size, Size(length))}
         await self.blocks.make_file(call, marker_of(gfid), xdata)
 
     async def withdraw(self, call: Call, gfid: Gfid) -> None:
-        """The file has kept its name."""
+        """Remove the marker of a file that was not unlinked after all."""
         with suppress(OSError):
             await self.blocks.shard.child.unlink(by_itself(call, "unlink"), marker_of(gfid))
 
     async def finish(self, call: Call, gfid: Gfid, length: int) -> None:
-        """Called when the file has lost its name, and when a program has closed it since. It may have become longer
-        than the marker says."""
+        """Delete a file's blocks, after it was unlinked or after its last close since then.
+
+        `length` is needed because the file may have grown beyond the size in the marker.
+        """
         for _ in range(ATTEMPTS):
-            with suppress(OSError):  # a later look finds the marker
+            with suppress(OSError):  # a later scan will find the marker
                 if gfid in self.open_here or await self._removed(call, gfid, length):
                     return
             await self.blocks.shard.seams.clock.sleep(AGAIN_SECONDS)
 
     async def _removed(self, call: Call, gfid: Gfid, length: int = 0) -> bool:
-        """Remove the blocks and then the marker. False: the file still exists. It has a name, or is open somewhere."""
+        """Delete the blocks and then the marker. Return False if the file is still linked or open somewhere."""
         child, asking = self.blocks.shard.child, by_itself(call)
         try:
             await child.fstat(asking, Fd(gfid, os.O_RDONLY))
@@ -63,7 +65,7 @@ class Removal:
             marker = (await child.lookup(by_itself(call, xdata=ASKED), marker_of(gfid))).xdata or {}
         except OSError as error:
             if error.errno in GONE:
-                return True  # another client was quicker
+                return True  # another client deleted it first
             raise
         block_size = block_size_in(marker, gfid)
         length = max(length, Size.unpacked(marker.get(SIZE_KEY, b""), gfid).length)
@@ -73,8 +75,11 @@ class Removal:
         return True
 
     async def require_blocks(self, call: Call, gfid: Gfid) -> None:
-        """After a block of an open file was found missing. ESTALE if that may be no hole, as the file has lost its
-        name: a client that removes it cannot see who else has it open. The reader would get zeros."""
+        """Check that a missing block of an open file is a hole, and raise ESTALE if it may have been deleted.
+
+        A client that unlinks a file cannot see who else has it open, and deletes its blocks. Without this check, the
+        reader would get zeros.
+        """
         places = [Loc(gfid), *([marker_of(gfid)] if gfid in self.open_here else [])]
         for place in places:
             try:
@@ -86,7 +91,7 @@ class Removal:
         raise OSError(errno.ESTALE, "another client has removed or replaced the file, and its blocks are gone")
 
     async def look_for_markers(self) -> None:
-        """For as long as the volume is open."""
+        """Periodically complete the deletions that have a marker, for as long as the volume is open."""
         shard = self.blocks.shard
         await shard.seams.clock.sleep(FIRST_SECONDS)
         while True:

@@ -83,12 +83,12 @@ R = TypeVar("R")
 
 WRITING = os.O_WRONLY | os.O_RDWR
 KEEP_SIZE = 1
-"""A flag of fallocate."""
+"""FALLOC_FL_KEEP_SIZE, a flag of fallocate."""
 LOCK_DOMAIN = "features/shard"
 UNIT = 512
-"""The unit in which the space of a file is told."""
+"""The unit of a file's allocated space, in bytes."""
 UNCOUNTED_SECONDS = 3.0
-"""So long an append waits for another writer to add its bytes to the size."""
+"""How long an append waits for another writer to add its bytes to the size xattr."""
 
 
 @attrs.define(eq=False)
@@ -122,7 +122,7 @@ class Shard(Translator):
 
     ignored_options = frozenset(("shard-lru-limit", "shard-deletion-rate"))
     bytes_at_once = 8 * MESSAGE_BYTES
-    """A write that makes a file longer costs some rounds for the size, whatever its length."""
+    """Large writes are preferred, because each extending write costs several round trips to update the size."""
 
     _files: Inodes[CutFile] = attrs.field(init=False, factory=lambda: Inodes(CutFile))
     _blocks: Blocks = attrs.field(init=False)
@@ -133,7 +133,7 @@ class Shard(Translator):
         self._blocks = Blocks(self)
         self._removal = Removal(self._blocks)
 
-    # --- the node ----------------------------------------------------------------------------------------------------
+    # --- events and lifecycle -----------------------------------------------------------------------------------------
 
     def notify(self, event: Event) -> None:
         if isinstance(event, ObjectsChanged):
@@ -144,7 +144,7 @@ class Shard(Translator):
             self.tasks.start_daemon(self._removal.look_for_markers())
 
     def _as_seen(self, changed: tuple[Gfid, bytes]) -> tuple[Gfid, bytes]:
-        """A change of a block is one of its file."""
+        """Map a change to a block to a change to its file."""
         return self._blocks.file_of(changed[0]) or changed[0], changed[1]
 
     def release(self, fd: Fd) -> None:
@@ -163,10 +163,10 @@ class Shard(Translator):
         self._files.forget(gfid)
         super().forget(gfid)
 
-    # --- what is known of a file -------------------------------------------------------------------------------------
+    # --- per-file state -----------------------------------------------------------------------------------------------
 
     async def _file(self, call: Call, target: Loc | Fd) -> CutFile:
-        """What is known of the file. Asks whether it is cut, unless that is known."""
+        """Return the file's cached state, first fetching its block size if that is unknown."""
         file = self._files[target.gfid]
         if file.block_size is None:
             found = await self._own_xattr(call, target, BLOCK_SIZE_KEY)
@@ -174,7 +174,7 @@ class Shard(Translator):
         return file
 
     async def _own_xattr(self, call: Call, target: Loc | Fd, key: str) -> dict[str, bytes]:
-        """Empty if the file does not have it."""
+        """Fetch one shard xattr. Return an empty dict if the file does not have it."""
         asking = by_itself(call)
         try:
             if isinstance(target, Fd):
@@ -186,14 +186,14 @@ class Shard(Translator):
             raise
 
     async def _size(self, call: Call, target: Loc | Fd) -> Size:
-        """The present size of a file that is cut. EIO: it has none."""
+        """Fetch the current size of a sharded file. Raise EIO if the xattr is missing or malformed."""
         found = await self._own_xattr(call, target, SIZE_KEY)
         size = Size.unpacked(found.get(SIZE_KEY, b""), target.gfid)
         self._files[target.gfid].length = size.length
         return size
 
     async def _grow(self, call: Call, target: Loc | Fd, before: Size, by: Size) -> Size:
-        """Change the size by a difference. So a change that another client makes at the same time counts, too."""
+        """Add a delta to the size. Unlike an absolute value, a delta preserves other clients' concurrent updates."""
         by = Size(by.length, max(by.space, -before.space))
         if by != Size():
             changing = by_itself(call)
@@ -208,7 +208,7 @@ class Shard(Translator):
 
     @asynccontextmanager
     async def _locked(self, call: Call, target: Loc | Fd) -> AsyncIterator[None]:
-        """No other client changes the size meanwhile."""
+        """Hold the lock that serializes size changes between clients."""
         owner = self.seams.random.getrandbits(64).to_bytes(8, "big")
         locking = by_itself(call).owned_by(owner)
 
@@ -225,11 +225,11 @@ class Shard(Translator):
             try:
                 await lock(LockCommand.SET, LockType.UNLOCK)
             except OSError as error:
-                if error.errno not in (*GONE, errno.ENOTCONN):  # then the lock is gone, too
+                if error.errno not in (*GONE, errno.ENOTCONN):  # with these errors the lock is gone anyway
                     raise
 
     def _to_its_end(self, gfid: Gfid, change: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
-        """Run a change of a file as a task: if the caller is cancelled, its lock is given back all the same."""
+        """Run a change to a file as a task, so that it releases its lock even if the caller is cancelled."""
         file, coming = self._files.pin(gfid), self.tasks.start(change)
 
         def over() -> None:
@@ -250,7 +250,7 @@ class Shard(Translator):
         return iatt.replaced(**changes)
 
     def _told(self, iatt: Iatt, xdata: Xdata | None) -> Iatt:
-        """The attributes of an object whose xdata have the answers to `ASKED`."""
+        """Return an object's attributes for callers, given the xdata of a reply to `ASKED`. Update the cache."""
         if not iatt.is_file:
             return iatt
         file = self._files[iatt.gfid]
@@ -262,8 +262,7 @@ class Shard(Translator):
         return self._seen(iatt, size)
 
     async def _whole(self, call: Call, reply: R, target: Fd | None = None) -> R:
-        """The reply of a fop that changes no size, with the attributes of the whole file in place of the first
-        block's."""
+        """Replace the first block's attributes with the whole file's, in the reply of a fop that changes no size."""
         told = {name: getattr(reply, name, None) for name in ("iatt", "pre", "post")}
         of_file = {name: iatt for name, iatt in told.items() if iatt is not None and iatt.is_file}
         if not of_file:
@@ -275,20 +274,20 @@ class Shard(Translator):
         return attrs.evolve(reply, **{name: self._seen(iatt, size) for name, iatt in of_file.items()})  # type: ignore[misc]
 
     async def _resized(self, call: Call, target: Loc | Fd, before: Size, after: Size) -> Changed:
-        """The reply of a fop that has changed the size of a file, or may have."""
+        """Build the reply of a fop that may have changed a file's size."""
         if not call.attributes:
             return Changed()
         iatt = await self._iatt(call, target)
         return Changed(self._seen(iatt, before), self._seen(iatt, after))
 
     async def _iatt(self, call: Call, target: Loc | Fd) -> Iatt:
-        """The attributes of the first block."""
+        """Return the attributes of the first block."""
         if isinstance(target, Fd):
             return (await self.child.fstat(by_itself(call), target)).iatt
         return (await self.child.stat(by_itself(call), target)).iatt
 
     async def _date(self, call: Call, target: Loc | Fd, time_ns: int) -> None:
-        """Give the file itself the time at which another block was changed. Other clients go by it."""
+        """Set the file's own mtime to the time when a later block was modified. Other clients rely on it."""
         changing = stamped(by_itself(call), self.seams.clock.time_ns(), Stamp.CTIME if call.stamp_flags else 0)
         if isinstance(target, Fd):
             await self.child.fsetattr(changing, target, NewAttributes(mtime_ns=time_ns))
@@ -296,13 +295,13 @@ class Shard(Translator):
             await self.child.setattr(changing, target, NewAttributes(mtime_ns=time_ns))
 
     async def _date_late(self, call: Call, fd: Fd) -> None:
-        """A program that writes many blocks has one change of the time, when it closes or syncs the file."""
+        """Apply a deferred mtime update. Writes to many blocks cost one update, when the file is closed or synced."""
         file = self._files[fd.gfid]
         if file.changed_ns:
             time_ns, file.changed_ns = file.changed_ns, 0
             await self._date(call, fd, time_ns)
 
-    # --- names -------------------------------------------------------------------------------------------------------
+    # --- directory entries --------------------------------------------------------------------------------------------
 
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
         refuse_own(loc)
@@ -338,7 +337,7 @@ class Shard(Translator):
         return made
 
     def _cutting(self, call: Call) -> Call:
-        """The call of a fop that makes a file, with the xattrs that the new file has from the start."""
+        """Return the call for a fop that creates a file, with the initial shard xattrs in its xdata."""
         return call.with_xdata({**(call.xdata or {}), **xattrs_of(self.shard_block_size, Size())})
 
     async def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Made:
@@ -368,10 +367,10 @@ class Shard(Translator):
         return await self._whole(call, renamed)
 
     async def _taking_last_name(self, call: Call, loc: Loc, fop: Callable[[], Awaitable[R]]) -> R:
-        """Call a fop that may take the last name of a file at `loc`. The blocks of that file go afterwards.
+        """Run a fop that may remove the last link of the file at `loc`, and then delete that file's blocks.
 
-        It comes after the changes of that file which are under way. Otherwise a write could make a block after the
-        others were removed; and if two names went at once, neither would count as the last one.
+        The fop waits for the file's in-flight changes. Otherwise a write could create a block after the others were
+        deleted, and if two links were removed concurrently, neither would count as the last.
         """
         there = await self._in_blocks(call, loc)
         if there is None:
@@ -380,7 +379,7 @@ class Shard(Translator):
 
         async def in_turn() -> R:
             for change in earlier:
-                with suppress(Exception):  # its own caller is told
+                with suppress(Exception):  # reported to its own caller
                     await change
             now = await self._in_blocks(call, loc) if earlier or there.nlink > 1 else there
             return await (fop() if now is None or now.nlink > 1 else self._with_its_blocks(call, now.gfid, fop))
@@ -388,7 +387,10 @@ class Shard(Translator):
         return await self._to_its_end(there.gfid, in_turn())
 
     async def _in_blocks(self, call: Call, loc: Loc) -> Iatt | None:
-        """The file at a name, if it may have further blocks. An error is left to the caller's own fop."""
+        """Return the attributes of the file at `loc` if it may have more than one block, else None.
+
+        Lookup errors are ignored and left for the caller's own fop to report.
+        """
         try:
             reply = await self.child.lookup(asking(by_itself(call)), Loc(parent=loc.parent, name=loc.name))
             iatt = self._found(call, reply).iatt
@@ -399,14 +401,14 @@ class Shard(Translator):
         return iatt if is_cut else None
 
     async def _with_its_blocks(self, call: Call, gfid: Gfid, fop: Callable[[], Awaitable[R]]) -> R:
-        """The fop takes the last name of this file."""
+        """Run a fop that removes the file's last link, and schedule the deletion of its blocks."""
         file = self._files[gfid]
         assert file.block_size
         await self._removal.announce(call, gfid, file.block_size, file.extent)
         try:
             reply = await fop()
         except OSError as error:
-            if error.errno != errno.ENOTCONN:  # then the name may be gone
+            if error.errno != errno.ENOTCONN:  # after ENOTCONN the link may be gone, so keep the marker
                 await self._removal.withdraw(call, gfid)
             raise
         if file.fds:
@@ -471,7 +473,7 @@ class Shard(Translator):
         return await self._whole(call, reply, fd)
 
     def _dated_by_caller(self, gfid: Gfid, new: NewAttributes) -> None:
-        """`cp -p` writes a file, sets its time, and closes it: then the time stays."""
+        """Drop a deferred mtime update when the caller sets the mtime, as `cp -p` does before it closes a file."""
         file = self._files.known(gfid)
         if file is not None and new.mtime_ns is not None:
             file.changed_ns = 0
@@ -515,8 +517,11 @@ class Shard(Translator):
         return await self._whole(call, await self.child.fsync(call, fd, datasync), fd)
 
     async def _used(self, call: Call, fd: Fd, flag: int) -> tuple[CutFile, int]:
-        """What is known of the file, and the flags of the fd. The first block would tell what the fd may do, but not
-        every call reaches it. Before a change, `/.shard` is made. EBADF: the fd was not opened for this. EACCES."""
+        """Check access through an fd, and return the file's cached state and the fd's flags.
+
+        The first block would enforce the fd's access mode, but not every call reaches it. Raise EBADF if the fd was not
+        opened for this access, or EACCES. Before a change, create `/.shard` if necessary.
+        """
         file = await self._file(call, fd)
         flags = fd.slots.get(self)
         if not file.block_size:
@@ -541,7 +546,7 @@ class Shard(Translator):
             raise fail(errno.EINVAL, size)
         length, data = file.length, None
         if offset + size < length:
-            # Where all blocks are there and full, another client has not cut the file. So nobody need be asked.
+            # If all blocks exist and are full, no other client has truncated the file, so the size is not needed.
             data = await self._read(call, fd, file.block_size, size, offset)
         if data is None or len(data) < size:
             length = (await self._size(call, fd)).length
@@ -551,7 +556,7 @@ class Shard(Translator):
         return Data(data, iatt, offset + size >= length)
 
     async def _read(self, call: Call, fd: Fd, block_size: int, size: int, offset: int, filled: bool = False) -> Buffer:
-        """The range. `filled`: with zeros for what the blocks do not have. Else it ends there."""
+        """Read a range. If `filled`, pad missing data with zeros; otherwise stop at the first short block."""
 
         async def read(piece: Piece) -> Buffer:
             if piece.number:
@@ -586,7 +591,7 @@ class Shard(Translator):
         first, last = offset // size, (end - 1) // size
         numbers = [*range(first, 1), *await self._blocks.existing(call, fd.gfid, range(max(first, 1), last + 1))]
         found = await self._seek_among(call, fd, numbers, offset, what, end)
-        if last:  # only now: the blocks may have gone meanwhile
+        if last:  # checked last, because the blocks may have been deleted during the seek
             await self._removal.require_blocks(call, fd.gfid)
         if found is None:
             raise fail(errno.ENXIO, offset)
@@ -595,12 +600,12 @@ class Shard(Translator):
     async def _seek_among(
         self, call: Call, fd: Fd, numbers: Iterable[int], offset: int, what: int, end: int
     ) -> int | None:
-        """`numbers`: the blocks that may exist from the offset on. None: no data follow."""
+        """Seek through `numbers`, the blocks from `offset` on that may exist. Return None if no data follows."""
         size = self._files[fd.gfid].block_size or 0
         for number in numbers:
             start = number * size
             if what == SEEK_HOLE and start > offset:
-                return offset  # the block before this one is missing
+                return offset  # the preceding block is missing
             found = await self._seek_in_block(call, fd, number, max(offset - start, 0), what)
             if what == SEEK_DATA and found is not None and start + found < end:
                 return start + found
@@ -611,7 +616,7 @@ class Shard(Translator):
         return min(offset, end) if what == SEEK_HOLE else None
 
     async def _seek_in_block(self, call: Call, fd: Fd, number: int, offset: int, what: int) -> int | None:
-        """None: the block is missing, or has no such place behind the offset."""
+        """Seek within one block. Return None if the block is missing or the seek fails with ENXIO."""
         try:
             if not number:
                 return (await self.child.seek(by_itself(call), fd, offset, what)).offset
@@ -637,7 +642,7 @@ class Shard(Translator):
     async def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Written:
         file, opened = await self._used(call, fd, os.O_WRONLY)
         flags |= opened & os.O_APPEND
-        if not file.block_size:  # callers write the rest with their next call
+        if not file.block_size:  # a short write: the caller sends the rest in its next call
             part = data if len(data) <= MESSAGE_BYTES else memoryview(data)[:MESSAGE_BYTES]
             return await self.child.writev(call, fd, part, offset, flags)
         check_offset(offset)
@@ -654,7 +659,10 @@ class Shard(Translator):
     async def _overwrite(
         self, call: Call, fd: Fd, block_size: int, data: Buffer, offset: int, flags: int
     ) -> Written | None:
-        """Write without a lock. None: another client has cut the file meanwhile, and the write must make it longer."""
+        """Overwrite existing data without a lock.
+
+        Return None if another client has truncated the file in the meantime, so that the write must extend it.
+        """
         taken = await self._write(call, fd, block_size, data, offset, flags)
         size = await self._size(call, fd)
         if size.length < offset + len(data):
@@ -682,11 +690,11 @@ class Shard(Translator):
         return Written(len(data), changed.pre, changed.post, xdata)
 
     async def _ends(self, call: Call, fd: Fd, block_size: int) -> tuple[Size, int]:
-        """The size of a locked file, and the length of its first block.
+        """Return the size of a locked file and the length of its first block.
 
-        The block is longer than the file while a client of GlusterFS appends: it takes no lock, and adds to the size
-        afterwards. If that does not happen, the writer has died. Then its bytes are counted here, or they would hide as
-        many of those that follow.
+        The block is longer than the recorded size while a GlusterFS client appends, because that client takes no lock
+        and updates the size afterwards. If the update never comes, the writer has died. Its bytes are then added to the
+        size here; otherwise they would hide an equal number of bytes appended later.
         """
         found: list[Any] = await self._blocks.side_by_side((self._size(call, fd), self._iatt(call, fd)))
         size, waited_for = found[0], min(found[1].size, block_size)
@@ -696,8 +704,8 @@ class Shard(Translator):
         deadline, pause = clock.monotonic() + UNCOUNTED_SECONDS, 0.001
         while True:
             size = await self._size(call, fd)
-            first_length = (await self._iatt(call, fd)).size  # after the size, so it has all bytes that are counted
-            waited_for = min(waited_for, first_length)  # the file may have been cut
+            first_length = (await self._iatt(call, fd)).size  # read after the size, so it covers all counted bytes
+            waited_for = min(waited_for, first_length)  # the file may have been truncated
             if waited_for <= size.length:
                 return size, first_length
             if clock.monotonic() >= deadline:
@@ -708,12 +716,15 @@ class Shard(Translator):
     async def _append_to_first(
         self, call: Call, fd: Fd, block_size: int, before: Size, data: Buffer, flags: int
     ) -> Written:
-        """As a client of GlusterFS does it: the brick puts the bytes at the end of the first block, and their number is
-        added to the size. Both are right in any order with the appends of such a client."""
-        writing = attrs.evolve(call, xdata=None, attributes=True)  # they tell the space
+        """Append as a GlusterFS client does: let the brick append to the first block, then add the count to the size.
+
+        Both steps are correct in any interleaving with the appends of such a client.
+        """
+        writing = attrs.evolve(call, xdata=None, attributes=True)  # attributes give the allocated space
         written = await self.child.writev(writing, fd, data, before.length, flags)
         after = await self._grow(call, fd, before, Size(written.count, space_taken(written)))
-        if written.post is not None and written.post.size > after.length:  # another append came first: ours must show
+        # another append came first; make ours visible
+        if written.post is not None and written.post.size > after.length:
             after, _ = await self._ends(call, fd, block_size)
         self._files[fd.gfid].changed_ns = 0
         xdata = None if call.asked(APPEND_KEY) is None else {APPEND_KEY: 1}
@@ -722,7 +733,7 @@ class Shard(Translator):
         return Written(written.count, self._seen(written.pre, before), self._seen(written.post, after), xdata)
 
     async def _write(self, call: Call, fd: Fd, block_size: int, data: Buffer, offset: int, flags: int) -> int:
-        """Returns by how much the file takes more space."""
+        """Write data to the blocks that it spans. Return the growth in allocated space."""
         view, file = memoryview(data), self._files[fd.gfid]
         file.reached = max(file.reached, offset + len(data))
         wanted = list(pieces(block_size, offset, len(data)))
@@ -759,8 +770,11 @@ class Shard(Translator):
         return await self._to_its_end(fd.gfid, self._resize(call, fd, file.block_size, size))
 
     async def _resize(self, call: Call, target: Loc | Fd, block_size: int, size: int) -> Changed:
-        """The size changes first, and then the blocks. So a write without a lock finds out that it must make the file
-        longer."""
+        """Truncate or extend a file.
+
+        The size is updated before the blocks, so that a concurrent lock-free write notices that it must extend the
+        file.
+        """
         check_offset(size)
         async with self._locked(call, target):
             before = await self._size(call, target)
@@ -779,7 +793,7 @@ class Shard(Translator):
                 await self._blocks.cut(call, target.gfid, block_size, size, before.length)
         return await self._resized(call, target, before, after)
 
-    # --- space -------------------------------------------------------------------------------------------------------
+    # --- space allocation ---------------------------------------------------------------------------------------------
 
     async def fallocate(self, call: Call, fd: Fd, flags: int, offset: int, length: int) -> Changed:
         file, _ = await self._used(call, fd, os.O_WRONLY)
@@ -815,8 +829,11 @@ class Shard(Translator):
         fill: Callable[[Call, Fd, Piece], Awaitable[Changed]],
         keep_size: bool = False,
     ) -> Changed:
-        """Call a fop that takes space on each block of a range. ENOSPC; EOPNOTSUPP: the size is to be kept, and the
-        range needs blocks behind the end. Nothing would tell of these when the file is removed."""
+        """Apply a fop that allocates space to each block of a range.
+
+        Raise ENOSPC if the range does not fit. Raise EOPNOTSUPP if `keep_size` is set and the range needs blocks beyond
+        the end of the file, because nothing would record those blocks for when the file is deleted.
+        """
         check_range(offset, length, least=1)
         async with self._locked(call, fd):
             before = await self._size(call, fd)
@@ -861,7 +878,7 @@ class Shard(Translator):
         fop: Callable[[Call, Fd, Piece], Awaitable[Changed]],
         make: bool,
     ) -> int:
-        """Call a fop on each piece. Returns by how much the file takes more space."""
+        """Apply a fop to each piece. Return the growth in allocated space."""
         file = self._files[fd.gfid]
 
         async def change(piece: Piece) -> int:
@@ -881,13 +898,13 @@ class Shard(Translator):
     async def copy_file_range(
         self, call: Call, fd_in: Fd, offset_in: int, fd_out: Fd, offset_out: int, length: int, flags: int = 0
     ) -> Copied:
-        """EOPNOTSUPP: one of the files is cut. The caller then reads and writes."""
+        """Raise EOPNOTSUPP if either file is sharded, so that the caller falls back to reading and writing."""
         for fd in (fd_in, fd_out):
             if (await self._file(call, fd)).block_size:
                 raise fail(errno.EOPNOTSUPP, "copy_file_range of a file that is cut into blocks")
         return await self.child.copy_file_range(call, fd_in, offset_in, fd_out, offset_out, length, flags)
 
-    # --- extended attributes: callers can neither see nor change the two of a file that is cut -----------------------
+    # --- extended attributes: callers can neither read nor change the two shard xattrs --------------------------------
 
     async def getxattr(self, call: Call, loc: Loc, name: str | None) -> Xattrs:
         refuse_keys((name,), errno.ENODATA)
@@ -923,7 +940,7 @@ class Shard(Translator):
 
 
 def refuse_own(*locs: Loc) -> None:
-    """EPERM: no caller uses the blocks, or their directories."""
+    """Raise EPERM if a loc refers to a block or to one of the shard directories."""
     for loc in locs:
         inside = loc.parent in (DIRECTORY, REMOVED) or loc.gfid in (DIRECTORY, REMOVED)
         if inside or (loc.name == DIRECTORY_NAME and loc.parent == ROOT_GFID):
@@ -943,19 +960,19 @@ def without_own_xattrs(reply: Xattrs) -> Xattrs:
 
 
 def asking(call: Call) -> Call:
-    """The same call, which also asks for the sizes."""
+    """Return the call with a request for the shard xattrs added to its xdata."""
     return call.with_xdata({**(without_drift(call).xdata or {}), **ASKED})
 
 
 def without_drift(call: Call) -> Call:
-    """Drop the question about out-of-band edits: the brick's answer would cover only the first block."""
+    """Remove the check for out-of-band edits from a call, because the brick's reply covers only the first block."""
     if not call.xdata or DRIFT_KEY not in call.xdata:
         return call
     return call.with_xdata({key: value for key, value in call.xdata.items() if key != DRIFT_KEY})
 
 
 def without_own(xdata: Xdata | None, iatt: Iatt) -> Xdata | None:
-    """The answers for a caller. Its file may be longer than the contents that the first block has handed over."""
+    """Remove the shard xattrs from reply xdata, and any inline contents that do not cover the whole file."""
     if not xdata or BLOCK_SIZE_KEY not in xdata:
         return xdata
     contents = xdata.get(CONTENT_KEY)
@@ -964,17 +981,17 @@ def without_own(xdata: Xdata | None, iatt: Iatt) -> Xdata | None:
 
 
 def without_tasks(flags: int) -> int:
-    """The flags of open for the child. Where a file ends, and how it is emptied, this translator knows alone."""
+    """Return the open flags for the child, without O_TRUNC and O_APPEND, which only this translator can implement."""
     return flags & ~(os.O_TRUNC | os.O_APPEND)
 
 
 def space_taken(reply: Changed | Written) -> int:
-    """By how much a block takes more space after a change."""
+    """Return the growth in a block's allocated space that a reply shows."""
     return reply.post.blocks - reply.pre.blocks if reply.pre and reply.post else 0
 
 
 def check_range(offset: int, length: int, least: int = 0) -> None:
-    """EINVAL: there is no such range."""
+    """Raise EINVAL if the range is invalid or shorter than `least`."""
     if length < least:
         raise fail(errno.EINVAL, length)
     check_offset(offset)

@@ -1,4 +1,4 @@
-"""What a file that is cut into blocks says of itself, in two extended attributes."""
+"""The two xattrs that describe a sharded file, and the arithmetic for mapping byte ranges to blocks."""
 
 from __future__ import annotations
 
@@ -11,19 +11,18 @@ from volgraph.graph import Gfid, ReplyFuture, Xdata, fail
 from volgraph.graph.lazy_attrs import define, field, frozen
 
 BLOCK_SIZE_KEY = "trusted.glusterfs.shard.block-size"
-"""Set when the file is made, and never changed. A file without it is not cut."""
+"""Set when the file is created and never changed. A file without it is not sharded."""
 SIZE_KEY = "trusted.glusterfs.shard.file-size"
 OWN_KEYS = frozenset((BLOCK_SIZE_KEY, SIZE_KEY))
 ASKED = dict.fromkeys((BLOCK_SIZE_KEY, SIZE_KEY), 32)
-"""The xdata of a lookup that wants both. The values are the greatest sizes, as in GlusterFS."""
+"""The xdata that requests both xattrs in a lookup. The values are maximum sizes, as in GlusterFS."""
 
 _SIZES = struct.Struct(">4q")
 
 
 @frozen
 class Size:
-    """The length of a whole file in bytes, and the space that it takes, in units of 512 bytes. Also a difference of
-    two."""
+    """A file's length in bytes and its allocated space in 512-byte units, or the difference between two sizes."""
 
     length: int = 0
     space: int = 0
@@ -33,7 +32,7 @@ class Size:
 
     @classmethod
     def unpacked(cls, data: bytes, gfid: Gfid) -> Size:
-        """EIO: that is no size."""
+        """Decode the size xattr. Raise EIO if it is malformed."""
         if len(data) != _SIZES.size:
             raise fail(errno.EIO, f"{SIZE_KEY} of {gfid.text} is damaged")
         length, _, space, _ = _SIZES.unpack(data)
@@ -47,7 +46,7 @@ def xattrs_of(block_size: int, size: Size) -> dict[str, bytes]:
 
 
 def block_size_in(xdata: Xdata | None, gfid: Gfid) -> int:
-    """0: the file is not cut. EIO: the attribute makes no sense."""
+    """Return the block size in `xdata`, or 0 if the file is not sharded. Raise EIO if it is malformed."""
     data = (xdata or {}).get(BLOCK_SIZE_KEY)
     if data is None:
         return 0
@@ -58,41 +57,41 @@ def block_size_in(xdata: Xdata | None, gfid: Gfid) -> int:
 
 @define(eq=False)
 class CutFile:
-    """What is remembered of one file. Only `block_size` can be relied on: other clients may change the rest."""
+    """Cached state of one file. Only `block_size` is reliable, because other clients may change the rest."""
 
     block_size: int | None = None
-    """None: not asked yet. 0: the file is not cut."""
+    """None if not fetched yet, and 0 if the file is not sharded."""
     length: int = 0
-    """As it was last seen."""
+    """The last length seen."""
     reached: int = 0
-    """How far this client has tried to write. A write that fails may leave blocks behind the end."""
+    """The highest offset that this client has tried to write. A failed write may leave blocks beyond the end."""
     under_way: tuple[ReplyFuture[Any], ...] = ()
-    """The changes of its size, and the removals of its names, that this client has begun."""
+    """This client's in-flight size changes and link removals for the file."""
     fds: int = 0
-    """How often the file is open here."""
+    """The number of fds open on this client."""
     unsynced: set[int] = field(factory=set)
-    """Blocks that were written here, and not synced since."""
+    """Blocks that this client has written and not yet synced."""
     changed_ns: int = 0
-    """When a block was changed last, if the first one has not been changed since. The file itself has an older time."""
+    """A deferred mtime: when a block other than the first was last modified. 0 if the file's own mtime is current."""
 
     @property
     def extent(self) -> int:
-        """No block lies behind this, as far as this client knows."""
+        """The offset beyond which no block exists, as far as this client knows."""
         return max(self.length, self.reached)
 
 
 @frozen
 class Piece:
-    """The part of a range that lies in one block."""
+    """The part of a byte range that falls in one block."""
 
     number: int
     offset: int
-    """In the block."""
+    """Relative to the start of the block."""
     length: int
 
 
 def pieces(block_size: int, offset: int, length: int) -> Iterator[Piece]:
-    """The blocks that a range touches. The first block of a file has number 0."""
+    """Split a byte range into one piece per block. The first block of a file is number 0."""
     end = offset + length
     while offset < end:
         number, start = divmod(offset, block_size)
@@ -102,7 +101,7 @@ def pieces(block_size: int, offset: int, length: int) -> Iterator[Piece]:
 
 
 def part_of(block_size: int, number: int, start: int, end: int) -> Piece:
-    """The part of a range that lies in one of the blocks that it touches."""
+    """Return the part of a byte range that falls in block `number`, which the range must overlap."""
     first = number * block_size
     offset = max(start - first, 0)
     return Piece(number, offset, min(end - first, block_size) - offset)
