@@ -1,20 +1,20 @@
-"""`volgraph mount`: a volume as a directory that every program can use, through Linux's FUSE.
+"""`volgraph mount`: exposes a volume as a directory through Linux FUSE.
 
-To be read in this order:
+Suggested reading order:
 
-    mount                   mounts a volume, and takes it away again
-    usable_directory, mount_points, mount_calls, signs_of_life   what it needs for that
-    background, users       what only the commands need
-    health                  `volgraph status DIR`: the program that serves a mount tells how the volume is
-    device                  reads what the kernel asks, and answers
-    lingering               waits a moment for the next request
-    kernel                  the layout of its messages
-    requests                the function for each request
-    names, attributes, files, directories, locks   these functions: they call the fops of the volume
-    shared_memory           files that only one mount at a time may have open for writing
-    outdated                what other clients change, the kernel forgets
-    session, nodes, callers what they share: the volume, what the kernel knows of it, who calls
+    mount                   mounts and unmounts a volume
+    usable_directory, mount_points, mount_calls, signs_of_life   helpers for mounting
+    background, users       helpers for the commands only
+    health                  `volgraph status DIR`: the mount process reports the volume's health
+    device                  reads the kernel's requests and writes the replies
+    lingering               busy polling for the next request
+    kernel                  the FUSE message layouts
+    requests                the handler table
+    names, attributes, files, directories, locks   the handlers, which call the volume's fops
+    shared_memory           files that only one mount at a time may open for writing
+    outdated                invalidation of the kernel's caches after changes by other clients
+    session, nodes, callers shared state: the volume, the inode table and the callers' credentials
 """
 
 CACHE_SECONDS = 1.0
-"""For how long the kernel may use names and attributes without asking again, if the caller does not say."""
+"""Default time for which the kernel may cache directory entries and attributes."""

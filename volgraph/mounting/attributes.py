@@ -1,6 +1,6 @@
-"""Requests about attributes, and about the space of the volume.
+"""Handlers for attribute, xattr and statfs requests.
 
-A file that has lost its last name is reached only through an fd. So while an object is open, its fd is used.
+An unlinked file is reachable only through an fd, so the handlers use an object's fd while it is open.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from .nodes import Node
 from .session import Session
 
 KERNELS_KEYS = ("security.", "system.")
-"""Attributes that the kernel itself understands. Only `KEPT_KEYS` are kept here."""
+"""The xattr namespaces that the kernel interprets. Of these, only `KEPT_KEYS` are supported."""
 CAPABILITY = "security.capability"
 KEPT_KEYS = frozenset((ACCESS, DEFAULT, CAPABILITY))
-"""Access control lists, and the capabilities of programs."""
+"""POSIX ACLs and file capabilities."""
 RAW_ACCESS, RAW_CAPABILITY = ACCESS.encode(), CAPABILITY.encode()
 
 
@@ -32,7 +32,7 @@ RAW_ACCESS, RAW_CAPABILITY = ACCESS.encode(), CAPABILITY.encode()
 class Attributes:
     session: Session
     _root: Iatt | None = field(init=False, default=None)
-    """As the volume told it last."""
+    """The root's last known attributes."""
 
     async def getattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
         flags, _, number = kernel.GETATTR.unpack_from(body)
@@ -45,7 +45,10 @@ class Attributes:
         return self.session.attributes(node, iatt)
 
     async def _found_root(self, caller: Caller) -> Iatt:
-        """The mounted directory stays, though no copy can be reached: `volgraph status` asks there what is wrong."""
+        """Return the root's attributes, or the last known ones if the volume fails.
+
+        The mount point must stay accessible when no replica is reachable, because `volgraph status` queries it.
+        """
         try:
             self._root = await self._found(caller, self.session.nodes.root)
         except OSError:
@@ -104,8 +107,10 @@ class Attributes:
         return changed.post or await self._found(caller, node)
 
     async def _resized(self, caller: Caller, node: Node, size: int, number: int) -> Changed:
-        """By the file that the program has opened for writing, or else by its rights. A file that has no name any more
-        is reached through an fd that is open for writing."""
+        """Truncate through the file handle `number` if there is one, else by gfid with the caller's permissions.
+
+        An unlinked file is truncated through any fd that is open for writing.
+        """
         top = self.session.top
         node.written = True
         if number:
@@ -133,7 +138,7 @@ class Attributes:
         if name == health.KEY and node is self.session.nodes.root:
             return await health.told(self.session.graph, self.session.spec, size)
         if not _is_shown(name):
-            # After EOPNOTSUPP `ls -l` asks no other file for its `security.selinux`.
+            # After EOPNOTSUPP, `ls -l` stops asking other files for `security.selinux`.
             raise fail(errno.EOPNOTSUPP if name.startswith(KERNELS_KEYS) else errno.ENODATA, name)
         values = await self._xattrs(caller, node, name)
         if name not in values:
@@ -165,9 +170,12 @@ class Attributes:
         return b""
 
     async def removexattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        """Before a write the kernel removes the file's capabilities, and names the writer as the caller. Bricks allow
-        that only to root, so the mount asks as root: the kernel has checked the rights already. If the brick refuses
-        all the same, the write itself removes them there."""
+        """Remove an xattr.
+
+        Before a write, the kernel removes the file's capabilities in the writer's name. Bricks allow only root to do
+        that, so the mount calls as root; the kernel has already checked permissions. If the brick still refuses, the
+        write itself removes them there.
+        """
         name = _settable(kernel.name_of(body))
         call = self.session.callers.of((0, 0, caller.brief.pid)).brief if name == CAPABILITY else caller.brief
         with suppress(PermissionError) if name == CAPABILITY and caller.brief.uid else nullcontext():
@@ -189,7 +197,7 @@ def _is_shown(name: str) -> bool:
 
 
 def _settable(raw: bytes) -> str:
-    """EOPNOTSUPP EPERM."""
+    """Decode the name of an xattr to modify. Raise EOPNOTSUPP if it is unsupported and EPERM if it is internal."""
     name = os.fsdecode(raw)
     if name.startswith(KERNELS_KEYS) and name not in KEPT_KEYS:
         raise fail(errno.EOPNOTSUPP, name)
@@ -199,7 +207,7 @@ def _settable(raw: bytes) -> str:
 
 
 def _sized(value: bytes, size: int) -> bytes:
-    """The value, or only its length if the caller has offered no room. ERANGE: too little room."""
+    """Return the value, or only its length if `size` is 0. Raise ERANGE if the value is larger than `size`."""
     if not size:
         return kernel.GETXATTR.pack(len(value), 0)
     if len(value) > size:

@@ -1,4 +1,4 @@
-"""Going on in the background: the command returns when the mount answers, as that of mount(8) does."""
+"""Daemonizing: like mount(8), the command returns once the mount is ready."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ SYSLOG = "/dev/log"
 
 
 def in_background(work: Callable[[Callable[[], None]], int]) -> int:
-    """Run `work` in a process of its own. Returns 0 once it has called `ready`, or its exit status if it ends before.
+    """Run `work` in a child process. Return 0 once it calls `ready`, or its exit status if it exits first.
 
-    Until then it prints its errors here; from then on it tells syslog. Call this before an event loop runs.
+    The child prints its errors until it is ready, and logs to syslog afterwards. Call this before starting an event
+    loop.
     """
     receiving, sending = os.pipe()
     child = os.fork()
@@ -36,7 +37,7 @@ def in_background(work: Callable[[Callable[[], None]], int]) -> int:
 
 
 def _leave_terminal() -> None:
-    """Otherwise a program that reads the output of the command would wait until the mount ends."""
+    """Detach the standard streams, or a process that reads the command's output would block until the mount ends."""
     sys.stdout.flush()
     sys.stderr.flush()
     nothing = os.open(os.devnull, os.O_RDWR)

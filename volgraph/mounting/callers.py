@@ -1,4 +1,4 @@
-"""Whose rights a request has: those of the program that the kernel names."""
+"""The credentials of a request, which are those of the process that the kernel names."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from volgraph.graph import Call
 from volgraph.graph.lazy_attrs import define, field
 
 GROUPS_SECONDS = 1.0
-"""How long the groups of a process are remembered. Programs seldom change theirs."""
+"""How long a process's groups are cached. Processes rarely change them."""
 CALLERS_MAX = 4096
 
 
 @define(eq=False)
 class Caller:
-    """`full`: the replies need attributes. `brief`: they need none."""
+    """A caller's credentials. `full` requests attributes in replies, and `brief` does not."""
 
     full: Call
     brief: Call
@@ -23,7 +23,7 @@ class Caller:
 
 @define(eq=False)
 class Callers:
-    """`client` names the mount: bricks release its locks together."""
+    """A cache of callers. `client` identifies the mount, so that bricks can release all its locks together."""
 
     client: str
     owner: bytes
@@ -31,7 +31,7 @@ class Callers:
     _known: dict[tuple[int, int, int], Caller] = field(init=False, factory=dict)
 
     def of(self, who: tuple[int, int, int]) -> Caller:
-        """`who`: uid, gid and pid."""
+        """Return the caller for `(uid, gid, pid)`."""
         known = self._known.get(who)
         if known is not None and (not who[0] or known.until > self.now()):
             return known
@@ -46,8 +46,10 @@ class Callers:
 
 
 def groups_of(pid: int) -> tuple[int, ...]:
-    """The further groups of a process. A request does not name them. Empty if the process is gone, or in a container
-    that this one cannot see into."""
+    """Return a process's supplementary groups, which a FUSE request does not include.
+
+    The result is empty if the process has exited or is in a container that is not visible from here.
+    """
     try:
         with open(f"/proc/{pid}/status", "rb") as status:
             for line in status:

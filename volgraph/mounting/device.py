@@ -1,8 +1,9 @@
-"""Reads requests from `/dev/fuse`, and writes the answers.
+"""The request loop: reads requests from `/dev/fuse` and writes the replies.
 
-Most fops end without ever waiting, and a task for each would cost more than the fop itself. So one task, the *leader*,
-reads a request, and takes the first step of its fop at once. Only if the fop has to wait does another task read on. The
-old leader then stays with its fop: whatever the fop has begun in this task, such as a time limit, ends in it.
+Most fops complete without suspending, and a task per fop would cost more than the fop itself. So one task, the
+*leader*, reads a request and runs the first step of its fop inline. Only if the fop suspends does a new task take over
+reading. The old leader then stays with its fop, so that anything that the fop entered in that task, such as a cancel
+scope, also exits in it.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ log = logging.getLogger("volgraph.mount")
 
 MESSAGE_BYTES_MAX = kernel.WRITE_BYTES_MAX + 4096
 COPIED_BYTES_MAX = 64 << 10
-"""A longer write goes down as it lies in the buffer. Then the next request is read into another one."""
+"""A larger write is passed down without copying, and the next request is read into another buffer."""
 BUFFERS_MAX = 8
-"""How many buffers are kept."""
+"""Maximum number of buffers kept for reuse."""
 CONFLICTS_MAX = 100
-"""The log names so many at most."""
+"""Maximum number of conflicts that are logged."""
 NAME_AT = {
     Request.LOOKUP: 0,
     Request.UNLINK: 0,
@@ -48,27 +49,27 @@ NAME_AT = {
     Request.RENAME: kernel.NODE.size,
     Request.RENAME2: kernel.RENAME2.size,
 }
-"""Where the name stands in requests about a name in a directory."""
+"""The offset of the name in the body of each request that operates on a directory entry."""
 DESCRIBING = frozenset(
     (Request.LOOKUP, Request.GETATTR, Request.SETATTR, Request.READDIRPLUS, Request.GETXATTR, Request.LINK)
 ) | {Request.CREATE, Request.MKNOD, Request.MKDIR, Request.SYMLINK}
-"""The requests whose answers are cached: names and attributes."""
+"""The requests whose replies contain cacheable directory entries or attributes."""
 REQUESTS_AT_ONCE = 64
 SECONDS_AT_ONCE = 0.0005
-"""How many requests are answered, and for how long, before other tasks get their turn."""
+"""Limits on the number of requests handled, and on the time spent, before yielding to other tasks."""
 ENDED = object()
-"""What the first step of a fop yields if it is also its last."""
+"""Sentinel for a fop that completes in its first step."""
 WRITE, SETLKW, BODY_AT = Request.WRITE, Request.SETLKW, REQUEST.size
-"""Each request needs them, and a member of an enum takes long to find."""
+"""Bound once, because every request uses them and enum member lookup is slow."""
 
 
 class Buffers:
-    """Hands out buffers that no fop holds. A copy that is slow may still read from one long after the answer."""
+    """A pool of buffers that no fop references. A slow replica may still read from one long after the reply."""
 
     def __init__(self, size: int) -> None:
         self._size = size
         self._kept = [bytearray(size)]
-        for buffer in self._kept:  # as in `free`, so that the count is the same
+        for buffer in self._kept:  # the same loop as in `free`, so that the reference counts match
             self._unheld = getrefcount(buffer)
 
     def free(self) -> bytearray:
@@ -83,27 +84,27 @@ class Buffers:
 
 @define(eq=False)
 class Device:
-    """`file` is the open `/dev/fuse`, which does not block."""
+    """Serves the requests of one mount. `file` is the open, non-blocking `/dev/fuse`."""
 
     session: Session
     file: int
     ready: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
-    """The kernel has greeted: from now on the mount answers."""
+    """Settled once the kernel's INIT has been answered and the mount is usable."""
     ended: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
-    """It was unmounted."""
+    """Settled when the file system is unmounted."""
     _answering: dict[int, Answering] = field(init=False)
     _buffers: Buffers = field(init=False)
     _room: list[memoryview] = field(init=False, factory=list)
-    """The buffer for the next request. Empty: a write has taken the last one along."""
+    """The buffer for the next request. The list is empty if a write has taken over the previous buffer."""
     _lingering: Lingering = field(init=False)
     _loop: asyncio.AbstractEventLoop = field(init=False)
     _tasks: set[asyncio.Task[None]] = field(init=False, factory=set)
     _waiting: dict[int, asyncio.Task[None]] = field(init=False, factory=dict)
-    """The task of each program that waits for a lock, by the number of its request."""
+    """The task of each blocked lock request, keyed by request ID."""
     _conflicts: set[str] = field(init=False, factory=set)
-    """What the log has told of them."""
+    """The conflicts that have already been logged."""
     _news: asyncio.Future[None] | None = field(init=False, default=None)
-    """The leader waits for it."""
+    """The future on which an idle leader waits for `file` to become readable."""
 
     def __attrs_post_init__(self) -> None:
         self._answering = answering(self.session)
@@ -116,8 +117,10 @@ class Device:
         self._start_leader()
 
     async def stop(self) -> None:
-        """Cancel what is still under way. The graph finishes changes of which only a part was made. Afterwards no task
-        writes to `file` any more: its number may soon be that of another file."""
+        """Cancel the requests in flight. The graph completes any changes that were only partly made.
+
+        After this returns no task writes to `file`, whose descriptor number may soon be reused.
+        """
         self._loop.remove_reader(self.file)
         for task in self._tasks:
             task.cancel()
@@ -164,7 +167,7 @@ class Device:
             turn_ends, left = now() + SECONDS_AT_ONCE, REQUESTS_AT_ONCE
 
     def _next(self) -> Coroutine[Any, Any, None] | None:
-        """The work of the next request that becomes fops. None: there is no request now."""
+        """Return the coroutine for the next request that needs fops, or None if no request is pending."""
         room = self._room
         while True:
             if not room:
@@ -175,7 +178,7 @@ class Device:
                 return None
             except OSError as error:
                 if error.errno == errno.ENOENT:
-                    continue  # the program did not wait for it
+                    continue  # the request was interrupted
                 if error.errno != errno.ENODEV:
                     raise
                 length = 0
@@ -192,7 +195,7 @@ class Device:
                 return self._answer(kind, unique, number, (uid, gid, pid), body)
             self._answer_at_once(kind, unique, number, body)
 
-    # --- answers -----------------------------------------------------------------------------------------------------
+    # --- replies ------------------------------------------------------------------------------------------------------
 
     async def _answer(self, kind: int, unique: int, number: int, who: tuple[int, int, int], body: Buffer) -> None:
         session = self.session
@@ -218,7 +221,7 @@ class Device:
                     self._send(unique, answer)
                 else:
                     self._send(unique, 0, answer)
-            except Exception as error:  # it is no bytes, or the kernel has refused it: the mount must go on
+            except Exception as error:  # not bytes, or rejected by the kernel; the mount must keep running
                 self._send_fault(kind, unique, error)
         finally:
             if kind in DESCRIBING:
@@ -232,14 +235,14 @@ class Device:
         self._send(unique, errno.EIO)
 
     def _log_conflict(self, error: CopiesDiffer, kind: int, number: int, body: Buffer) -> None:
-        """Once for each file. The program that reads it is only told that the disk has failed."""
+        """Log a conflict once per file, because the application only sees an I/O error."""
         subject = self._path(kind, number, body) or str(error.filename)
         if subject not in self._conflicts and len(self._conflicts) < CONFLICTS_MAX:
             self._conflicts.add(subject)
             log.warning("%s: %s: %s", subject, error.why, self.session.spec.command("heal", "--info"))
 
     def _path(self, kind: int, number: int, body: Buffer) -> str:
-        """The path below the mounted directory that a request is about. Empty if the kernel has forgotten it."""
+        """Return the path within the mount that a request refers to, or "" if the kernel has forgotten it."""
         nodes = self.session.nodes
         if kind in NAME_AT:
             path = nodes.path(nodes[number], kernel.name_of(bytes(body), NAME_AT[Request(kind)]))
@@ -249,7 +252,7 @@ class Device:
         return "" if path is None else printable("/" + os.fsdecode(path))
 
     def _answer_at_once(self, kind: int, unique: int, number: int, body: Buffer) -> None:
-        """Requests that need no fop. The kernel expects no answer to those that forget or interrupt."""
+        """Handle a request that needs no fop. FORGET, BATCH_FORGET and INTERRUPT get no reply."""
         if kind == Request.FORGET:
             self.session.nodes.forgotten(number, *kernel.FORGET.unpack_from(body))
         elif kind == Request.BATCH_FORGET:
@@ -267,18 +270,21 @@ class Device:
             self._send(unique, 0 if kind == Request.DESTROY else errno.ENOSYS)
 
     def _send(self, unique: int, code: int, body: Buffer = b"") -> None:
-        """`code` is an errno, or 0."""
+        """Write a reply. `code` is an errno, or 0 for success."""
         header = ANSWER.pack(ANSWER.size + len(body), -code, unique)
         try:
             os.writev(self.file, (header, body))
         except OSError as error:
             if error.errno == errno.ENODEV:
                 self.ended.resolve(None)
-            elif error.errno != errno.ENOENT:  # the program did not wait for it
+            elif error.errno != errno.ENOENT:  # ENOENT: the request was interrupted
                 raise
 
 
 def _known_to_kernel(error: OSError) -> int:
-    """The kernel takes ENOSYS for "never ask again", and an answer with a number that is no errno for none at all."""
+    """Return an errno that is safe to send to the kernel.
+
+    The kernel takes ENOSYS to mean "never send this request again", and rejects a reply whose errno is out of range.
+    """
     code = errno_of(error)
     return errno.EOPNOTSUPP if code == errno.ENOSYS else code if 0 < code < 512 else errno.EIO

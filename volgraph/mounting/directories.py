@@ -1,4 +1,4 @@
-"""Requests about open directories."""
+"""Handlers for requests on open directories."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from .nodes import Node, OpenFile
 from .session import Session
 
 EMPTY_OFFSET = 1
-"""The offset behind `.` and `..` in an empty directory."""
+"""The offset after `.` and `..` in an empty directory."""
 UNKNOWN = 0xFFFFFFFF
-"""The inode number of a name whose object is not known yet. Programs skip a name with the number 0."""
+"""The inode number of an entry whose object is not known yet. Applications skip entries with inode 0."""
 
 
 @define(eq=False)
@@ -42,7 +42,7 @@ class Directories:
         return shown.text
 
     async def readdirplus(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        """Names with their attributes. The kernel counts each as a lookup."""
+        """List entries with their attributes. The kernel counts each such entry as a lookup."""
         number, offset, size, *_ = kernel.IO.unpack_from(body)
         file = self.session.nodes.file(number)
         listing = await self.session.top.readdirp(caller.full.with_xdata({ACCESS: 0}), file.fd, size, offset)
@@ -62,9 +62,12 @@ class Directories:
         return shown.text
 
     def _may_be_of_another_copy(self, iatt: Iatt) -> bool:
-        """One copy tells a whole listing, and not always the one that is asked about the object itself. The mtimes of
-        copies differ by the moment between two writes; those of directories nearly always. So the kernel has to ask
-        about the object itself, or programs would see its time jump to and fro."""
+        """Return whether a listed entry's attributes may differ from what a stat of the object would return.
+
+        A whole listing comes from one replica, which is not always the one that serves the object itself. The mtimes of
+        replicas differ slightly, and those of directories almost always do. The kernel must then look up the object
+        itself, or applications would see its mtime alternate.
+        """
         node = self.session.nodes.known(iatt.gfid)
         return iatt.is_dir or (node is not None and node.differs_in_time(iatt))
 
@@ -73,8 +76,10 @@ class Directories:
         return kernel.dirent(gfid.ino or UNKNOWN, entry.offset, entry.kind, entry.name)
 
     def _add_dots(self, shown: Shown, file: OpenFile, offset: int, entries: list[Entry], before: bytes) -> None:
-        """`.` and `..` come behind the last name, as only the fops can tell offsets. If there is no room for them, they
-        are all that the next part of the listing has."""
+        """Append `.` and `..` after the last entry, because only the fops can supply offsets.
+
+        If they do not fit, they make up the next page of the listing.
+        """
         if entries or not offset:
             file.dots_due = True
         behind = entries[-1].offset if entries else offset or EMPTY_OFFSET
@@ -97,7 +102,7 @@ class Directories:
 
 
 class Shown:
-    """The text of a listing, of a limited size."""
+    """A size-limited buffer for a readdir reply."""
 
     def __init__(self, size: int) -> None:
         self._room = size
@@ -107,7 +112,7 @@ class Shown:
         return size <= self._room
 
     def add(self, part: bytes) -> bool:
-        """False if there is no room for it."""
+        """Append `part`, or return False if it does not fit."""
         if not self.has_room(len(part)):
             return False
         self._parts.append(part)

@@ -1,4 +1,4 @@
-"""Requests about open files."""
+"""Handlers for requests on open files."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .shared_memory import SharedMemory
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16
 """Flags of fallocate(2)."""
 COPIED_AT_ONCE = 16 << 20
-"""The most that one request copies, so that others get their turn."""
+"""Maximum number of bytes that one request copies, so that other requests are not starved."""
 SOUGHT = {os.SEEK_DATA: SEEK_DATA, os.SEEK_HOLE: SEEK_HOLE}
 
 
@@ -37,11 +37,11 @@ class Files:
             shared = _that_can(node, flags)
             if error.errno != errno.ESTALE or shared is None:
                 raise
-            fd = shared.fd  # the file has lost its last name, and is opened once more through /proc/self/fd
+            fd = shared.fd  # the file is unlinked and is being reopened through /proc/self/fd
         return await self.memory.opened(caller, node, fd)
 
     async def read(self, caller: Caller, node: Node, body: bytes) -> Buffer:
-        """The kernel takes a short answer for the end of the file."""
+        """Read the whole range, because the kernel treats a short reply as the end of the file."""
         number, offset, size, *_ = kernel.IO.unpack_from(body)
         top, fd = self.session.top, self.session.nodes.file(number).fd
         reply = await top.readv(caller.brief, fd, size, offset)
@@ -55,8 +55,11 @@ class Files:
         return b"".join(pieces)
 
     async def write(self, caller: Caller, node: Node, body: Buffer) -> bytes:
-        """`body` ends with the data. Of pages from its cache the kernel ignores how much was written, and never sends
-        the rest: there only an error tells that a part is missing."""
+        """Write the data at the end of `body`.
+
+        For page cache writeback, the kernel ignores the count in the reply and never resends the rest. A partial write
+        must then be reported as an error.
+        """
         number, offset, size, how, _, flags, _ = kernel.IO.unpack_from(body)
         flags = 0 if how & kernel.WRITE_FROM_CACHE else flags & kernel.FLAGS_OF_WRITES
         file, data, top = self.session.nodes.file(number), body[kernel.IO.size :], self.session.top
@@ -70,14 +73,16 @@ class Files:
                     raise fail(errno.EIO, f"{done} of {size} bytes written")
             except OSError:
                 if done and not how & kernel.WRITE_FROM_CACHE:
-                    break  # the next write will meet the same error
+                    break  # the next write will get the same error
                 raise
             done += reply.count
         return kernel.WRITTEN.pack(done, 0)
 
     async def flush(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        """A program has closed its file. Errors of its writes are told now, and its fcntl locks are given back. After
-        any other use there is nothing to wait for: `touch` closes each file twice."""
+        """Handle a close: report write errors and release the process's fcntl locks.
+
+        If the file was neither written nor locked, the fop is skipped. `touch`, for example, closes each file twice.
+        """
         number, _, _, owner = kernel.FLUSH.unpack_from(body)
         file = self.session.nodes.file(number)
         if (file.writable and file.node.written) or node.locked:
@@ -85,7 +90,7 @@ class Files:
         return b""
 
     async def release(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        """No program has the file open any more."""
+        """Release an open file after its last reference is closed."""
         number, _, how, owner = kernel.RELEASE.unpack_from(body)
         file = self.session.nodes.file(number)
         try:
@@ -119,7 +124,7 @@ class Files:
         return b""
 
     async def _zero_up_to_the_end(self, caller: Caller, fd: Fd, offset: int, length: int) -> None:
-        """zerofill extends the file."""
+        """Zero a range without changing the file's size, which zerofill alone would extend."""
         top = self.session.top
         size = (await top.fstat(caller.full, fd)).iatt.size
         if offset < size:
@@ -155,6 +160,6 @@ class Files:
 
 
 def _that_can(node: Node, flags: int) -> OpenFile | None:
-    """An open file that can do all that one with these flags could do."""
+    """Return an open file whose access mode covers that of `flags`, or None."""
     wanted = flags & os.O_ACCMODE
     return next((file for file in node.opened if file.fd.flags & os.O_ACCMODE in (wanted, os.O_RDWR)), None)

@@ -1,5 +1,7 @@
-"""How a mounted volume is. The program that serves the mount tells it, as an extended attribute of the directory: it
-has the volume open, and knows what its copies answer."""
+"""The health of a mounted volume, exposed as an xattr of the mount point.
+
+The mount process reports it because that process has the volume open and knows the state of its replicas.
+"""
 
 from __future__ import annotations
 
@@ -24,25 +26,28 @@ from .signs_of_life import servers
 
 KEY = "volgraph.health"
 BYTES_MAX = 65536
-"""The longest value that Linux hands on."""
+"""The largest xattr value that Linux supports."""
 ANSWER_SECONDS = 15.0
-"""A node that hangs is given up after 5 seconds."""
+"""Timeout for the query. The mount process itself gives up on a hung node after 5 seconds."""
 
 
 async def told(graph: Graph, spec: SpecWords, size: int) -> bytes:
-    """ERANGE at once for a caller that has no room for the longest answer: it asks again."""
+    """Return the health as compressed JSON.
+
+    Raise ERANGE immediately if the caller's buffer could not hold the largest reply. The caller then retries.
+    """
     if size < BYTES_MAX:
         raise fail(errno.ERANGE)
     for brick in graph.find(Posix):
-        brick.look_at_place()  # so that a disk that was just taken away is not called healthy
+        brick.look_at_place()  # so that a disk that was just removed is not reported as healthy
     return zlib.compress(json.dumps((await health_of(graph, spec.name, spec.options)).as_json()).encode())
 
 
 async def ask(directory: str) -> Health:
-    """The health of the volume that is mounted at `directory`. ETIMEDOUT ENOTCONN EACCES.
+    """Return the health of the volume mounted at `directory`. Raise ETIMEDOUT, ENOTCONN or EACCES.
 
-    The mount may be stopped, and then no signal but SIGKILL ends the call that waits for it. So a thread waits that the
-    end of this program does not wait for.
+    If the mount process is suspended, only SIGKILL interrupts a call that waits for it. The call therefore runs in a
+    daemon thread, which does not prevent this process from exiting.
     """
     answer: Future[bytes] = Future()
 
@@ -74,7 +79,8 @@ def _advice(directory: str) -> dict[int, str]:
         errno.ENOTCONN: f"its program was killed: type `volgraph unmount {directory}`, and mount again",
         errno.EACCES: "another user has mounted it, and only that user may ask",
     }
-    if point is not None and running:  # the kernel asks for the attributes of the directory first
+    # the kernel first requests the directory's attributes, which can fail in these ways
+    if point is not None and running:
         status = SpecWords(point.source).command("status")
         if not any(map(is_stopped, running)):
             advice[errno.ETIMEDOUT] = f"its program is busy, or waits for a copy that hangs: `{status}` tells which"

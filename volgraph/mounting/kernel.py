@@ -1,6 +1,7 @@
-"""The messages of Linux's FUSE protocol: their numbers and layouts, as `linux/fuse.h` declares them.
+"""The opcodes and message layouts of the Linux FUSE protocol, as declared in `linux/fuse.h`.
 
-A request is a header and a body. The answer is a header, and what `entry`, `attributes` and the others here build.
+A request is a header and a body. A reply is a header and a body built by `entry`, `attributes` or another function
+here.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from ..directories import PREFERRED_BYTES
 
 MAJOR, MINOR = 7, 38
 ROOT = 1
-"""The node number of the root."""
+"""The node ID of the root."""
 
 
 class Request(IntEnum):
-    """What the kernel asks for."""
+    """The FUSE opcodes."""
 
     LOOKUP = 1
     FORGET = 2
@@ -67,20 +68,23 @@ class Request(IntEnum):
 # --- headers ---------------------------------------------------------------------------------------------------------
 
 REQUEST = Struct("=IIQQIIIHH")
-"""Length, request, its number, node, uid, gid, pid, length of the extensions, padding."""
+"""Length, opcode, request ID, node ID, uid, gid, pid, length of the extensions, padding."""
 ANSWER = Struct("=IiQ")
-"""Length, errno below zero, number of the request."""
+"""Length, negated errno, request ID."""
 
-# --- the beginning of a connection -----------------------------------------------------------------------------------
+# --- connection setup -------------------------------------------------------------------------------------------------
 
 INIT = Struct("=IIII")
-"""Major and minor version, the most to read ahead, features."""
+"""Major version, minor version, maximum readahead, feature flags."""
 INIT_ANSWER = Struct("=IIIIHHIIHH8I")
-"""The same four; how many requests of the kernel's own may wait, and from how many on it holds back; the most bytes of
-one write; the grain of times in ns; the most pages of one request; and fields that stay 0."""
+"""The four fields of `INIT`, followed by the limits.
+
+These are the maximum number of background requests, the congestion threshold, the maximum write size, the time
+granularity in ns and the maximum pages per request. The remaining fields are 0.
+"""
 
 WRITE_BYTES_MAX = 1 << 20
-"""The most that one read or write moves."""
+"""Maximum size of one read or write."""
 PAGES_MAX = 256
 WAITING_MAX, HOLD_BACK_FROM = 64, 48
 
@@ -101,19 +105,19 @@ HANDLE_KILLPRIV_V2 = 1 << 28
 
 FEATURES = (
     ASYNC_READ
-    | POSIX_LOCKS  # the fops hold the locks: so they count for all machines
+    | POSIX_LOCKS  # the fops hold the locks, so they apply across machines
     | FLOCK_LOCKS
     | BIG_WRITES
-    | AUTO_INVAL_DATA  # cached pages go when size or time of a file have changed
-    | POSIX_ACL  # it judges by access control lists, too
-    | DONT_MASK  # the brick applies the umask, as the default list of a directory takes its place
-    | DO_READDIRPLUS  # names come with attributes, and so with their inode numbers, which `find -inum` looks at
+    | AUTO_INVAL_DATA  # drop cached pages when a file's size or mtime changes
+    | POSIX_ACL  # the kernel also checks ACLs
+    | DONT_MASK  # the brick applies the umask, because a directory's default ACL overrides it
+    | DO_READDIRPLUS  # entries come with attributes, and so with the inode numbers that `find -inum` needs
     | ASYNC_DIO
     | PARALLEL_DIROPS
     | MAX_PAGES
     | CACHE_SYMLINKS
 )
-"""What is asked for, where the kernel has it."""
+"""The features that are requested if the kernel offers them."""
 
 
 def init_answer(minor: int, read_ahead: int, offered: int) -> bytes:
@@ -128,54 +132,54 @@ def init_answer(minor: int, read_ahead: int, offered: int) -> bytes:
     return INIT_ANSWER.pack(MAJOR, min(minor, MINOR), read_ahead, features, *limits, *[0] * 9)
 
 
-# --- bodies of requests ----------------------------------------------------------------------------------------------
+# --- request bodies ---------------------------------------------------------------------------------------------------
 
 GETATTR = Struct("=IIQ")
-"""Flags, padding, file."""
+"""Flags, padding, file handle."""
 SETATTR = Struct("=IIQQQqqqIIIIIIII")
-"""What is set, padding, file, size, lock owner, atime, mtime, ctime, their ns, mode, unused, uid, gid, unused."""
+"""Valid mask, padding, file handle, size, lock owner, atime, mtime, ctime, their ns, mode, unused, uid, gid, unused."""
 MKNOD = Struct("=IIII")
 """Mode, device, umask, padding."""
 MKDIR = Struct("=II")
 """Mode, umask."""
 NODE = Struct("=Q")
-"""The new directory of a rename; the object of a link."""
+"""The target directory of a rename, or the source node of a link."""
 RENAME2 = Struct("=QII")
-"""New directory, flags, padding."""
+"""Target directory, flags, padding."""
 OPEN = Struct("=II")
-"""Flags of open(2), flags of the kernel."""
+"""open(2) flags, FUSE flags."""
 CREATE = Struct("=IIII")
-"""Flags of open(2), mode, umask, flags of the kernel."""
+"""open(2) flags, mode, umask, FUSE flags."""
 IO = Struct("=QQIIQII")
-"""A read or a write: file, offset, size, flags of the kernel, lock owner, flags of the file, padding."""
+"""A read or write: file handle, offset, size, FUSE flags, lock owner, open flags, padding."""
 RELEASE = Struct("=QIIQ")
-"""File, flags of the file, flags of the kernel, lock owner."""
+"""File handle, open flags, FUSE flags, lock owner."""
 FLUSH = Struct("=QIIQ")
-"""File, unused, padding, lock owner."""
+"""File handle, unused, padding, lock owner."""
 FSYNC = Struct("=QII")
-"""File, flags, padding."""
+"""File handle, flags, padding."""
 SETXATTR = Struct("=II")
 """Size, flags."""
 GETXATTR = Struct("=II")
-"""Size, padding. The answer has the same layout if the caller asks for the size."""
+"""Size, padding. The reply to a size query has the same layout."""
 LOCK = Struct("=QQQQIIII")
-"""File, owner, first and last byte, type, pid, flags, padding."""
+"""File handle, lock owner, first byte, last byte, type, pid, flags, padding."""
 LOCK_ANSWER = Struct("=QQII")
 """First and last byte, type, pid."""
 INTERRUPT = Struct("=Q")
-"""The number of the request that is not wanted any more."""
+"""The ID of the request to interrupt."""
 FORGET = Struct("=Q")
-"""How many lookups are forgotten."""
+"""The number of lookups to forget."""
 BATCH_FORGET = Struct("=II")
-"""How many nodes follow, padding."""
+"""The number of nodes that follow, padding."""
 FORGET_ONE = Struct("=QQ")
-"""Node, lookups."""
+"""Node ID, number of lookups."""
 FALLOCATE = Struct("=QQQII")
-"""File, offset, length, mode, padding."""
+"""File handle, offset, length, mode, padding."""
 LSEEK = Struct("=QQII")
-"""File, offset, whence, padding."""
+"""File handle, offset, whence, padding."""
 COPY_FILE_RANGE = Struct("=QQQQQQQ")
-"""File and offset to read from, node, file and offset to write to, length, flags."""
+"""Source file handle and offset, target node ID, target file handle and offset, length, flags."""
 
 GETATTR_BY_FILE = 1 << 0
 SET_MODE, SET_UID, SET_GID, SET_SIZE, SET_ATIME, SET_MTIME, SET_BY_FILE, SET_ATIME_NOW, SET_MTIME_NOW = (
@@ -184,34 +188,34 @@ SET_MODE, SET_UID, SET_GID, SET_SIZE, SET_ATIME, SET_MTIME, SET_BY_FILE, SET_ATI
 SET_KILL_SUIDGID = 1 << 11
 """Clear the set-id bits: this is a chown, or a truncate by a process without CAP_FSETID."""
 WRITE_FROM_CACHE = 1 << 0
-"""The kernel writes pages that were changed through mmap, by any file that is open."""
+"""The write is writeback of pages modified through mmap. The kernel may use any open file handle for it."""
 RELEASE_FLOCK = 1 << 1
-"""The file was locked by flock(2)."""
+"""The file was locked with flock(2)."""
 LOCK_BY_FLOCK = 1 << 0
 FSYNC_DATA = 1 << 0
 RENAME_NOREPLACE = 1 << 0
 OFFSET_MAX = (1 << 63) - 1
-"""The last byte of a lock that goes to the end."""
+"""The last byte of a lock that extends to the end of the file."""
 
-# --- answers ---------------------------------------------------------------------------------------------------------
+# --- replies ----------------------------------------------------------------------------------------------------------
 
 _ATTRIBUTES = "QQQqqqIIIIIIIIII"
-"""Number, size, blocks, atime, mtime, ctime, their ns, mode, links, uid, gid, device, block size, flags."""
+"""Inode number, size, blocks, atime, mtime, ctime, their ns, mode, links, uid, gid, device, block size, flags."""
 ENTRY = Struct("=QQQQII" + _ATTRIBUTES)
-"""Node, generation, how long name and attributes may be cached (seconds, then ns), attributes."""
+"""Node ID, generation, cache timeouts for the entry and the attributes (seconds, then ns), attributes."""
 ATTRIBUTES = Struct("=QII" + _ATTRIBUTES)
-"""How long they may be cached (seconds, ns), padding, attributes."""
+"""Cache timeout (seconds, ns), padding, attributes."""
 OPENED = Struct("=QII")
-"""File, flags, padding."""
+"""File handle, flags, padding."""
 DIRECT_IO, KEEP_CACHE = 1 << 0, 1 << 1
-"""In the flags of an opened file: the kernel caches nothing of it; what it has cached is still right."""
+"""Flags in an open reply: bypass the page cache; keep the pages that are already cached."""
 WRITTEN = Struct("=II")
-"""Bytes, padding."""
+"""Bytes written, padding."""
 SOUGHT = Struct("=Q")
 SPACE = Struct("=QQQQQIIII24x")
-"""Blocks, free, available, files, free files, block size, the longest name, fragment size, padding."""
+"""Blocks, free blocks, available blocks, files, free files, block size, maximum name length, fragment size, padding."""
 DIRENT = Struct("=QQII")
-"""Inode number, offset, length of the name, type. The name follows, filled up to 8 bytes."""
+"""Inode number, offset, name length, type. The name follows, padded to a multiple of 8 bytes."""
 
 SECOND = 10**9
 
@@ -223,7 +227,7 @@ def _packed(number: int, iatt: Iatt, ctime_ns: int) -> tuple[int, ...]:
     its data may be in dirty pages. This cannot depend on open files, as the kernel keeps attributes across an open.
     """
     st = iatt.st
-    atime, atime_ns = divmod(st.st_atime_ns, SECOND)  # seconds are rounded down, also before 1970
+    atime, atime_ns = divmod(st.st_atime_ns, SECOND)  # divmod rounds the seconds down, even before 1970
     mtime, mtime_ns = divmod(st.st_mtime_ns, SECOND)
     ctime, ctime_ns = divmod(ctime_ns, SECOND)
     return (
@@ -247,13 +251,13 @@ def _packed(number: int, iatt: Iatt, ctime_ns: int) -> tuple[int, ...]:
 
 
 def has_set_id(iatt: Iatt) -> bool:
-    """Whether this is a regular file with a set-user-id or set-group-id bit."""
+    """Return whether this is a regular file with a set-user-id or set-group-id bit."""
     mode = iatt.st.st_mode
     return bool(mode & (stat.S_ISUID | stat.S_ISGID)) and stat.S_ISREG(mode)
 
 
 class Answers:
-    """Replies with attributes, which the kernel may cache for `seconds`.
+    """Builds replies with attributes, which the kernel may cache for `seconds`.
 
     The attributes of a set-id file are never cached: a write clears those bits on the bricks, and its reply cannot
     carry the new mode.
@@ -263,7 +267,7 @@ class Answers:
         self._cached = divmod(round(seconds * SECOND), SECOND)
 
     def entry(self, number: int, iatt: Iatt, ctime_ns: int) -> bytes:
-        """An object that was found or made."""
+        """Return the reply for an object that was looked up or created."""
         seconds, ns = self._cached
         attr_seconds, attr_ns = (0, 0) if has_set_id(iatt) else self._cached
         return ENTRY.pack(number, 0, seconds, attr_seconds, ns, attr_ns, *_packed(number, iatt, ctime_ns))
@@ -274,11 +278,11 @@ class Answers:
 
 
 NO_ENTRY = bytes(ENTRY.size)
-"""Stands for the attributes of a listed name: the kernel has to look it up."""
+"""Placeholder for the attributes of a listed entry, which makes the kernel look the entry up."""
 
 
 def dirent(number: int, offset: int, kind: int, name: bytes) -> bytes:
-    """One name of a listing."""
+    """Encode one directory entry."""
     return DIRENT.pack(number, offset, len(name), kind) + name + bytes(-len(name) % 8)
 
 
@@ -287,21 +291,23 @@ def space(found: Space) -> bytes:
     return SPACE.pack(*counts, found.bsize, found.namemax, found.frsize, 0)
 
 
-# --- what the kernel is told without having asked --------------------------------------------------------------------
+# --- notifications to the kernel --------------------------------------------------------------------------------------
 
 INODE_OUTDATED, NAME_OUTDATED = 2, 3
-"""They stand in the place of the errno. The number of the request is 0."""
+"""Notification codes. They take the place of the errno in a message with request ID 0."""
 OUTDATED = Struct("=Qqq")
-"""Node, and which bytes of its contents: from 0 on, 0 for all."""
+"""Node ID, offset and length of the data to invalidate. Offset 0 with length 0 means all of it."""
 OUTDATED_NAME = Struct("=QII")
-"""Directory, length of the name, flags. The name follows, with a zero."""
+"""Directory, name length, flags. The NUL-terminated name follows."""
 ASK_AGAIN = 1 << 0
-"""Keep the name, but ask before it is used again. Otherwise a program that works below it would lose its place. Linux
-before 6.2 drops it."""
+"""Expire the entry instead of dropping it, so that the kernel revalidates it before its next use.
+
+Dropping it would detach the working directory of a process below it. Linux before 6.2 drops it regardless.
+"""
 
 
 def outdated(number: int) -> bytes:
-    """Forget attributes and contents of an object."""
+    """Return the notification that invalidates an object's cached attributes and data."""
     return ANSWER.pack(ANSWER.size + OUTDATED.size, INODE_OUTDATED, 0) + OUTDATED.pack(number, 0, 0)
 
 
@@ -314,7 +320,7 @@ def outdated_name(directory: int, name: bytes, flags: int = ASK_AGAIN) -> bytes:
 
 
 def name_of(body: bytes, start: int = 0) -> bytes:
-    """The text in a body that ends with a zero."""
+    """Return the NUL-terminated string at `start` in a request body."""
     return body[start : body.index(0, start)]
 
 
@@ -324,6 +330,9 @@ def two_names(body: bytes, start: int = 0) -> tuple[bytes, bytes]:
 
 
 FLAGS_OF_FILES = os.O_ACCMODE | os.O_SYNC | os.O_DSYNC
-"""The flags of open(2) that a file keeps below. O_APPEND is told with each write: a program may change it at any time,
-and pages that were changed through mmap have their own place."""
+"""The open(2) flags that are passed down to the volume.
+
+O_APPEND is passed with each write instead, because a process can change it at any time and pages modified through mmap
+must be written at their own offsets.
+"""
 FLAGS_OF_WRITES = os.O_APPEND | os.O_SYNC | os.O_DSYNC

@@ -1,7 +1,7 @@
-"""A program that has got its answer mostly asks again within microseconds. So the mount stays awake for that long.
+"""Busy polling for the next request, which usually arrives within microseconds of a reply.
 
-A processor that goes to sleep between two requests wakes up slowly, and with cold caches: that takes longer than most
-answers. The mount lingers only while it pays, so a program that asks now and then costs no processor time.
+A CPU that sleeps between two requests wakes up slowly and with cold caches, which takes longer than most replies. The
+mount polls only while polling succeeds, so an application that sends occasional requests costs almost no CPU time.
 """
 
 from __future__ import annotations
@@ -11,29 +11,29 @@ import select
 import time
 
 SECONDS = 100e-6
-"""How long the next request is waited for."""
+"""How long to poll for the next request."""
 MISSES_MAX = 3
-"""After so many waits in vain the mount lingers only once in `TRY_AGAIN` times."""
+"""After this many consecutive misses, the mount polls only once in `TRY_AGAIN` times."""
 TRY_AGAIN = 16
 
 
 class Lingering:
-    """`file` is the open `/dev/fuse`."""
+    """Polls `file`, the open `/dev/fuse`."""
 
     def __init__(self, file: int) -> None:
         self._poll = select.poll()
         self._poll.register(file, select.POLLIN)
-        self._has_processors = len(os.sched_getaffinity(0)) > 1  # with one, the program could not run meanwhile
+        self._has_processors = len(os.sched_getaffinity(0)) > 1  # on one CPU, polling would starve the application
         self._misses = 0
 
     def until_request(self) -> bool:
-        """True: a request has come. The event loop stands still meanwhile."""
+        """Poll briefly, blocking the event loop. Return True if a request has arrived."""
         if self._has_processors and (self._misses < MISSES_MAX or not self._misses % TRY_AGAIN):
             end = time.monotonic() + SECONDS
             while time.monotonic() < end:
                 if self._poll.poll(0):
                     self._misses = 0
                     return True
-                os.sched_yield()  # the program may be waiting for this very processor
+                os.sched_yield()  # the application may be waiting for this CPU
         self._misses += 1
         return False

@@ -1,6 +1,6 @@
-"""Requests about the locks of programs. The fops hold them, so they count on every machine that uses the volume.
+"""Handlers for application lock requests. The volume holds the locks, so they apply on every machine that uses it.
 
-Both kinds are fcntl locks below, as on NFS: one of flock(2) covers the whole file, and its owner is the open file.
+As on NFS, both kinds become fcntl locks: a flock(2) lock covers the whole file and is owned by the open file.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ log = logging.getLogger("volgraph.mount")
 class Locks:
     session: Session
     _held: FdLocks = field(init=False, factory=FdLocks)
-    """What programs hold, as a request that is withdrawn may take it away."""
+    """The locks that applications hold. They are tracked because withdrawing a request may release them."""
 
     def _owned(self, caller: Caller, owner: int, kind: bytes = b"fcntl") -> Call:
         return caller.brief.owned_by(kind + owner.to_bytes(8, "big"))
@@ -44,7 +44,7 @@ class Locks:
         return b""
 
     async def setlkw(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        """As setlk, but wait until the lock is free. A signal ends that: then this is cancelled."""
+        """Like `setlk`, but block until the lock is free. A signal to the application cancels this call."""
         file, call, flock = self._asked(caller, body)
         node.locked = True
         try:
@@ -52,7 +52,7 @@ class Locks:
         except OSError:
             raise
         except BaseException:  # a cancellation
-            # The program gets its answer afterwards. Otherwise this could release a lock that it takes next.
+            # Reply only after the withdrawal, which could otherwise release the next lock that the process takes.
             await self.session.graph.tasks.start(self._withdraw(call, file, flock))
             raise
         return b""
@@ -63,13 +63,16 @@ class Locks:
             self._held.given_back(call.client, call.lk_owner, file.fd.gfid, flock)
         else:
             self._held.taken(call, call.lk_owner, file.fd, flock)
-            if self.session.outdated is not None:  # the program is about to read what the last holder has written
+            if self.session.outdated is not None:  # the application is about to read what the previous holder wrote
                 await self.session.outdated.all_told()
 
     async def _withdraw(self, call: Call, file: OpenFile, flock: Flock) -> None:
-        """Unlock twice. The first unlock releases a lock that was granted meanwhile, or an earlier one that overlaps.
-        The second one finds no lock, and so withdraws the request that still waits. Then take the earlier ones again,
-        as an interrupted program still has them."""
+        """Withdraw a blocked lock request by unlocking twice.
+
+        The first unlock releases a lock that was granted in the meantime, or an earlier one that overlaps. The second
+        finds no lock and therefore withdraws the blocked request. The earlier locks are then reacquired, because an
+        interrupted process keeps them.
+        """
         earlier = self._held.kept(call.client, call.lk_owner, file.fd.gfid, flock)
         unlock = attrs.evolve(flock, type=LockType.UNLOCK)
         with suppress(OSError):
@@ -82,19 +85,19 @@ class Locks:
             log.warning("process %d was interrupted while it waited for a lock, and lost others: %s", flock.pid, error)
 
     async def flush(self, caller: Caller, file: OpenFile, owner: int) -> None:
-        """A program has closed the file, and so gives back its fcntl locks."""
+        """Flush a file that a process has closed, which releases that process's fcntl locks."""
         call = self._owned(caller, owner)
         self._held.given_back(call.client, call.lk_owner, file.fd.gfid)
         await self.session.top.flush(call, file.fd)
 
     def released(self, fd: Fd) -> None:
-        """The fd is closed, and the bricks release what was locked through it."""
+        """Forget the locks taken through a closed fd, which the bricks release."""
         self._held.released(fd)
 
     async def give_back_flock(self, caller: Caller, file: OpenFile, owner: int) -> None:
         call = self._owned(caller, owner, b"flock")
         self._held.given_back(call.client, call.lk_owner, file.fd.gfid)
-        with suppress(OSError):  # the release of the fd gives it back, too
+        with suppress(OSError):  # releasing the fd also releases the lock
             await self.session.top.lk(call, file.fd, LockCommand.SET, Flock(LockType.UNLOCK, owner=call.lk_owner))
 
     def _asked(self, caller: Caller, body: bytes) -> tuple[OpenFile, Call, Flock]:

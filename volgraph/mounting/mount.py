@@ -1,6 +1,6 @@
-"""A volume as a directory: `async with mounted(graph, "/mnt")`. The event loop must be asyncio's.
+"""Mounting a volume: `async with mounted(graph, "/mnt")`. This requires an asyncio event loop.
 
-The program that mounts must not use the directory itself in the thread of its event loop: it would wait for itself.
+The mounting process must not access the directory from its event loop's thread, or it would deadlock.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ from .usable_directory import usable
 log = logging.getLogger("volgraph.mount")
 
 FOR_EVER = 1e9
-"""So many seconds stand for any longer time of a cache: the kernel is told a number of 64 bits."""
+"""Upper bound on the cache timeout, in seconds. The kernel takes it as a 64-bit number."""
 
 CLOSING_SECONDS = 5.0
-"""How long programs may go on with the files that they have open, after the directory was taken away."""
+"""How long applications may keep using their open files after the mount point is detached."""
 
 
 @frozen
 class Mount:
     point: MountPoint
     unmounted: Awaitable[None]
-    """Ends when a person has unmounted the directory."""
+    """Completes when the directory is unmounted externally."""
     sign: socket.socket
-    """`volgraph unmount` waits until this is closed, and every copy of it."""
+    """The liveness socket. `volgraph unmount` waits until it and all its duplicates are closed."""
 
 
 @asynccontextmanager
@@ -60,19 +60,20 @@ async def mounted(
     allow_other: bool = False,
     flags: Collection[str] = (),
 ) -> AsyncIterator[Mount]:
-    """Mount a graph that is open. The directory answers when this is entered.
+    """Mount an open graph. The directory is usable once the context is entered.
 
-    `source` is the spec, as `df` shows it. `options`: how a command line reads it, such as `--set`. `cache`: for how
-    many seconds the kernel may use names and attributes without asking again. `allow_other`: all users may use it, each
-    with their own rights. `flags`: keys of `mount_calls.FLAGS`, such as `noexec`.
+    `source` is the spec's name, as `df` shows it, and `options` are the command-line options for reading that spec,
+    such as `--set`. `cache` is the number of seconds for which the kernel may cache directory entries and attributes.
+    `allow_other` admits all users, each with their own permissions. `flags` are keys of `mount_calls.FLAGS`, such as
+    `noexec`.
     """
-    if not cache >= 0:  # also "nan"
+    if not cache >= 0:  # also rejects NaN
         raise OSError(errno.EINVAL, f"cache={cache} is no number of seconds: write 0 or more")
     place = usable(graph, directory)
     all_flags = frozenset((*flags, "ro") if read_only else flags)
     session = Session(graph, min(cache, FOR_EVER), SpecWords(source, options), all_flags)
     file = mount(place, source, all_flags, allow_other=allow_other)
-    keep_from_children(file)  # the kernel would go on waiting for a child's answers after the end of this process
+    keep_from_children(file)  # if a child inherited it, the kernel would wait for replies after this process exits
     _start_programs_by_fork()
     try:
         point = mounted_at(place) or MountPoint("", place, TYPE, source)
@@ -95,15 +96,20 @@ async def mounted(
 
 
 def _start_programs_by_fork() -> None:
-    """A program that begins in the mounted directory waits for an answer of this process. By vfork and posix_spawn this
-    process would wait for that program, and let none of its threads run meanwhile."""
+    """Make `subprocess` use fork.
+
+    A child that starts in the mounted directory needs a reply from this process. With vfork or posix_spawn, this
+    process would wait for that child without letting any of its threads run, and deadlock.
+    """
     subprocess._USE_VFORK = False  # type: ignore[misc]
     subprocess._USE_POSIX_SPAWN = False  # type: ignore[misc]
 
 
 async def _taken_away(device: Device, point: MountPoint) -> None:
-    """Unmount, unless a person has done it. In a thread, as the kernel may have requests left, which are answered
-    meanwhile."""
+    """Unmount, unless that has already been done externally.
+
+    The call runs in a thread, because the kernel may still send requests that the event loop must answer.
+    """
     if mounted_at(point.directory) != point:
         return
     with suppress(OSError):

@@ -1,4 +1,4 @@
-"""Mounting and unmounting: root calls the kernel, and for ordinary users fusermount3 does."""
+"""Mounting and unmounting, by system call for root and through fusermount3 for ordinary users."""
 
 from __future__ import annotations
 
@@ -17,14 +17,16 @@ log = logging.getLogger("volgraph.mount")
 
 DEVICE = "/dev/fuse"
 FLAGS = {"ro": 1, "nosuid": 2, "nodev": 4, "noexec": 8, "sync": 16, "dirsync": 128, "nosymfollow": 256}
-"""Flags of mount(2), by the names that mount(8) and fusermount3 use."""
+"""mount(2) flags, under the names that mount(8) and fusermount3 use."""
 FORCE, DETACH, NO_FOLLOW = 1, 2, 8
 """Flags of umount2(2)."""
 
 
 def mount(directory: str, source: str, flags: Set[str], *, allow_other: bool) -> int:
-    """Mount, and return the open `/dev/fuse`, through which the kernel will ask. `source` is what `df` shows. Programs
-    in the directory cannot gain rights by it: set-id bits and devices have no effect."""
+    """Mount, and return the open `/dev/fuse` from which to read requests. `source` is the name that `df` shows.
+
+    The mount is always `nosuid` and `nodev`, so that it cannot be used to gain privileges.
+    """
     flags = {*flags, "nosuid", "nodev"}
     if os.geteuid() == 0:
         file = _mounted_by_root(directory, source, flags, allow_other)
@@ -53,7 +55,7 @@ def _mounted_by_root(directory: str, source: str, flags: Set[str], allow_other: 
 
 
 def _mounted_by_fusermount(directory: str, source: str, flags: Set[str], allow_other: bool) -> int:
-    """fusermount3 mounts for ordinary users, and sends the open device through a socket."""
+    """Mount as an ordinary user. fusermount3 passes the open device back through a socket."""
     if not os.path.exists(DEVICE):
         raise _no_device(FileNotFoundError())
     name = source.replace("\\", "\\\\").replace(",", "\\,")
@@ -90,8 +92,11 @@ def _no_device(error: OSError) -> OSError:
 
 
 def unmount(directory: str, *, detach: bool = False, abort: bool = False) -> None:
-    """`detach`: take the directory away even if programs use files in it. `abort`: also end the calls that
-    wait for a server that does not answer; only root can. EBUSY; EINVAL: nothing is mounted there."""
+    """Unmount a directory. Raise EBUSY if it is in use, or EINVAL if nothing is mounted there.
+
+    `detach` unmounts even if files are in use. `abort` also fails the calls that are waiting for an unresponsive mount
+    process, and works only for root.
+    """
     if os.geteuid() == 0:
         _call("umount2", os.fsencode(directory), DETACH * detach | FORCE * abort | NO_FOLLOW)
     else:
@@ -112,7 +117,7 @@ def _fusermount(*words: str, **how: object) -> None:
 
 
 def _call(name: str, *args: object) -> None:
-    """Call a function of the C library that answers 0, or sets errno."""
+    """Call a C library function that returns 0 on success and sets errno on failure."""
     if getattr(ctypes.CDLL(None, use_errno=True), name)(*args):
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))

@@ -1,4 +1,4 @@
-"""What is mounted where. No mounted directory is touched: its server may be dead, or be this process."""
+"""Queries of the mount table. They never access a mount point, whose server may be dead or be this process."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ TYPE = "fuse.volgraph"
 @frozen
 class MountPoint:
     device: str
-    """Its number, such as `0:41`."""
+    """The device number, such as `0:41`."""
     directory: str
     type: str
     source: str
 
 
 def mount_points() -> Iterator[MountPoint]:
-    """All that this process can see, the last one mounted last."""
+    """Yield the mounts that are visible to this process, in the order in which they were mounted."""
     with open("/proc/self/mountinfo", "rb") as table:
         for line in table:
             left, _, right = line.partition(b" - ")
@@ -31,7 +31,7 @@ def mount_points() -> Iterator[MountPoint]:
 
 
 def mounted_at(directory: str) -> MountPoint | None:
-    """What is mounted at this very directory."""
+    """Return the topmost mount at exactly this directory, or None."""
     found = None
     for point in mount_points():
         if point.directory == directory:
@@ -40,13 +40,13 @@ def mounted_at(directory: str) -> MountPoint | None:
 
 
 def is_mount(directory: str) -> bool:
-    """Is a volume mounted here?"""
+    """Return whether a volgraph volume is mounted at this directory."""
     point = mounted_at(real_path(directory))
     return point is not None and point.type == TYPE
 
 
 def real_path(directory: str) -> str:
-    """The path without symlinks. The directory itself is not looked at if something is mounted there."""
+    """Resolve the symlinks in a path, without accessing the directory itself if it is a mount point."""
     path = os.path.abspath(directory)
     parent, name = os.path.split(path)
     path = os.path.join(os.path.realpath(parent), name)

@@ -1,4 +1,4 @@
-"""Requests about names: find, make, remove and move objects."""
+"""Handlers for directory entry requests: lookup, create, remove and rename."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .shared_memory import SharedMemory
 
 TARGET_BYTES_MAX = 4096
 CANNOT_LINK = (errno.EPERM, errno.EMLINK, errno.EOPNOTSUPP)
-"""Then programs such as mv look at the new name themselves, and ask for a plain rename."""
+"""Link errors for which RENAME_NOREPLACE fails with EINVAL. Tools such as mv then check and use a plain rename."""
 
 
 @define(eq=False)
@@ -41,8 +41,10 @@ class Names:
         return self.session.found(iatt, node, name)
 
     async def _leave_old_place(self, gfid: Gfid, parent: Node) -> None:
-        """Another client may have moved a directory here. During a rename the kernel cannot move what it has cached
-        from one directory to another, and says ESTALE."""
+        """Drop the kernel's entries for a directory that another client has moved here from another parent.
+
+        During a rename, the kernel cannot move a cached directory between parents and fails with ESTALE.
+        """
         known, outdated = self.session.nodes.known(gfid), self.session.outdated
         if known is not None and outdated is not None:
             for place in known.places:
@@ -54,10 +56,10 @@ class Names:
         return (await self.session.top.lookup(self._making(caller), loc)).iatt
 
     def _making(self, caller: Caller) -> Call:
-        """A call that has the gfid for a new object, or for one that a person has put into a brick."""
+        """Return a call that supplies a gfid, for a new object or for one that was added to a brick out of band."""
         return caller.brief.with_xdata({"gfid-req": self.session.graph.seams.new_gfid()})
 
-    # --- making ------------------------------------------------------------------------------------------------------
+    # --- creating -----------------------------------------------------------------------------------------------------
 
     async def mknod(self, caller: Caller, node: Node, body: bytes) -> bytes:
         mode, device, umask, _ = kernel.MKNOD.unpack_from(body)
@@ -88,8 +90,11 @@ class Names:
         return self.session.found(made.iatt, node, name)
 
     async def create(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        """Make a file and open it. The kernel takes every answer for a new, empty file. So one that another client has
-        made meanwhile is emptied here, if the program wants that."""
+        """Create and open a file.
+
+        The kernel assumes that every reply describes a new, empty file. If another client has created the file in the
+        meantime, O_TRUNC must therefore be applied here.
+        """
         flags, mode, umask, _ = kernel.CREATE.unpack_from(body)
         name = kernel.name_of(body, kernel.CREATE.size)
         top, kept = self.session.top, flags & kernel.FLAGS_OF_FILES
@@ -108,7 +113,7 @@ class Names:
             top.release(fd)
             raise
         made_node = self.session.nodes.found(iatt, node, name)
-        if iatt.gfid == call.asked("gfid-req"):  # the kernel asks for capabilities before the first write
+        if iatt.gfid == call.asked("gfid-req"):  # new file: the kernel queries capabilities before the first write
             made_node.no_capability_until = self.session.cached_until
         opened = await self.memory.opened(caller, made_node, fd)
         return self.session.entry(iatt, made_node) + opened
@@ -116,7 +121,7 @@ class Names:
     async def readlink(self, caller: Caller, node: Node, body: bytes) -> bytes:
         return (await self.session.top.readlink(caller.brief, node.loc, TARGET_BYTES_MAX)).target
 
-    # --- removing and moving -----------------------------------------------------------------------------------------
+    # --- removing and renaming ----------------------------------------------------------------------------------------
 
     async def unlink(self, caller: Caller, node: Node, body: bytes) -> bytes:
         name = kernel.name_of(body)
@@ -145,8 +150,12 @@ class Names:
         return b""
 
     async def rename2(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        """There is no fop that moves a name only if the new one is free. A link is refused if it is not: so a file gets
-        its new name first, and then loses the old one. A directory can replace nothing but an empty directory."""
+        """Rename, with support for RENAME_NOREPLACE.
+
+        No fop renames only if the target is free. A link does fail if it is taken, so a file is linked to its new name
+        and then unlinked from the old one. A directory is checked and renamed, which at worst replaces an empty
+        directory.
+        """
         to, flags, _ = kernel.RENAME2.unpack_from(body)
         old, new = kernel.two_names(body, kernel.RENAME2.size)
         nodes, target = self.session.nodes, self.session.nodes[to]
@@ -160,7 +169,7 @@ class Names:
             return await self._rename(caller, node, old, target, new)
         try:
             await self.session.top.stat(caller.brief, Loc(moved.gfid))
-        except OSError as error:  # its versions differ: it could be linked, but not lose its first name
+        except OSError as error:  # its replicas conflict: the link would succeed, but the unlink would fail
             raise fail(errno.EINVAL, "rename without replacing") from error
         try:
             await self.session.top.link(caller.brief, Loc(moved.gfid), Loc(parent=target.gfid, name=new))
@@ -169,8 +178,8 @@ class Names:
                 raise fail(errno.EINVAL, "rename without replacing") from error
             if error.errno not in (errno.ENOTCONN, errno.EIO, errno.ESTALE):
                 raise
-            # A unify cannot link a file whose disk is away or lost, but it can move it. So can a mirror whose good
-            # copies of the new folder lack the file.
+            # A unify can rename but not link a file whose brick is offline or lost. The same holds for a mirror whose
+            # good replicas of the target directory lack the file.
             await self._refuse_existing(caller, Loc(parent=target.gfid, name=new))
             return await self._rename(caller, node, old, target, new)
         try:
@@ -184,7 +193,10 @@ class Names:
         return b""
 
     async def _take_back_link(self, caller: Caller, new: Loc) -> None:
-        """Another client has moved the file first. With both new names it would be taken twice. Its last name stays."""
+        """Undo the link after another client has moved the file first, so that only one of the renames succeeds.
+
+        The link is kept if it is the file's last one.
+        """
         if (await self._looked_up(caller, new)).nlink > 1:
             await self.session.top.unlink(caller.brief, new)
 

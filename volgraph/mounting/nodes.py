@@ -1,4 +1,4 @@
-"""What the kernel knows of a mounted volume: objects by their node number, the names that it has seen, open files."""
+"""The kernel's view of a mounted volume: objects by node ID, cached directory entries and open files."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from volgraph.graph.lazy_attrs import define
 from . import kernel
 
 Place: TypeAlias = tuple[int, bytes]
-"""The node number of a directory, and a name in it."""
+"""A directory entry: the parent's node ID and the name."""
 
 DEPTH_MAX = 1000
-"""Directories from a name up to the root. Another client may have moved one of them below itself meanwhile."""
+"""Limit on the depth of a path. It breaks the cycles that another client's renames can cause in cached entries."""
 
 
 @define(eq=False)
 class OpenFile:
-    """An open file or directory. `number` is never used again: an old handle finds nothing, and not another file."""
+    """An open file or directory. `number` is never reused, so a stale handle cannot refer to another file."""
 
     number: int
     node: Node
     fd: Fd
     dots_due: bool = True
-    """A listing has not shown `.` and `..` yet."""
+    """True until a listing has returned `.` and `..`."""
 
     @property
     def writable(self) -> bool:
@@ -36,33 +36,33 @@ class OpenFile:
 
 @define(eq=False)
 class Node:
-    """An object that the kernel knows. `lookups`: how often it was told of it, less what it has forgotten."""
+    """An object that the kernel knows. `lookups` is its lookup count: replies sent, minus those forgotten."""
 
     number: int
     gfid: Gfid
     lookups: int = 0
     places: tuple[Place, ...] = ()
-    """Where the kernel has seen it. A file with hard links may have several."""
+    """The directory entries under which the kernel has seen it. A file with hard links may have several."""
     opened: tuple[OpenFile, ...] = ()
     is_directory: bool = False
     locked: bool = False
-    """A program has taken an fcntl lock on it: closing a file may have to give it back."""
+    """True once a lock has been requested on it, so that a close may have to release locks."""
 
     written: bool = False
-    """Its contents were changed since a program opened it: the one that closes it has to hear of errors."""
+    """True if its data was modified since it was opened, so that a close must report write errors."""
 
     guard: Fd | None = None
-    """Through this open file the mount has the lock of `shared_memory`."""
+    """The fd through which this mount holds the `shared_memory` lock."""
 
     no_acl_until: float = 0.0
-    """Until then it is known that the object has no access control list."""
+    """The time until which the object is known to have no ACL."""
     no_capability_until: float = 0.0
-    """The same of the capabilities of a program."""
+    """The time until which the object is known to have no file capabilities."""
 
     _ctime_ns: int = 0
     _mtime_ns: int = 0
     _rest: int = 0
-    """What the kernel was told of it last: its times, and a number that stands for the rest."""
+    """The ctime and mtime last reported to the kernel, and a hash of the other attributes."""
 
     @property
     def loc(self) -> Loc:
@@ -78,10 +78,10 @@ class Node:
         return any(file.fd.flags & os.O_ACCMODE == os.O_RDWR for file in self.opened)
 
     def ctime_ns(self, iatt: Iatt) -> int:
-        """The ctime that programs see. It stays as long as nothing else changes that they can see.
+        """Return the ctime to report, which changes only when another visible attribute changes.
 
-        That of a copy also moves when an afr takes its marks back, a second or two after a change, and each copy has
-        its own. Then tar would say that a file has changed while it was read, and git would read all files again.
+        A replica's ctime also changes when an afr clears its dirty flag a second or two after a write, and it differs
+        between replicas. tar would then report that a file changed while being read, and git would reread all files.
         """
         rest, mtime_ns = _rest_of(iatt), iatt.st.st_mtime_ns
         if rest != self._rest or mtime_ns != self._mtime_ns:
@@ -89,16 +89,16 @@ class Node:
         return self._ctime_ns
 
     def differs_in_time(self, iatt: Iatt) -> bool:
-        """All is as the kernel was told last, but for the mtime."""
+        """Return whether `iatt` differs only in its mtime from what was last reported to the kernel."""
         return iatt.st.st_mtime_ns != self._mtime_ns and _rest_of(iatt) == self._rest
 
     def touched(self) -> None:
-        """A program has changed something that the rest does not show, such as an extended attribute."""
+        """Record a change that the other attributes do not show, such as to an xattr, so that the ctime advances."""
         self._rest = 0
         self.ask_again()
 
     def ask_again(self) -> None:
-        """The object may have got a list or capabilities."""
+        """Forget that the object has no ACL or capabilities, because it may have acquired them."""
         self.no_acl_until = self.no_capability_until = 0.0
 
 
@@ -108,7 +108,7 @@ def _rest_of(iatt: Iatt) -> int:
 
 
 class Nodes:
-    """The node number of an object is the low half of its gfid. So it is the same on every machine, and later.
+    """The inode table. An object's node ID is the low half of its gfid, so it is stable across machines and mounts.
 
     `forget` is called with the gfid of each object that the kernel has forgotten.
     """
@@ -126,7 +126,7 @@ class Nodes:
         return len(self._by_number)
 
     def __getitem__(self, number: int) -> Node:
-        """ESTALE."""
+        """Return the node with this ID. Raise ESTALE if there is none."""
         try:
             return self._by_number[number]
         except KeyError:
@@ -134,22 +134,22 @@ class Nodes:
 
     @property
     def numbers(self) -> list[int]:
-        """Of all objects that the kernel knows. Any thread may ask."""
+        """The IDs of all nodes that the kernel knows. Safe to read from any thread."""
         return list(self._by_number)
 
     @property
     def names(self) -> list[Place]:
-        """All that the kernel knows. Any thread may ask."""
+        """All directory entries that the kernel knows. Safe to read from any thread."""
         return list(self._seen)
 
     def known(self, gfid: Gfid) -> Node | None:
-        """None: the kernel does not know the object."""
+        """Return the object's node, or None if the kernel does not know it."""
         return self._by_gfid.get(gfid)
 
-    # --- what the kernel is told, and forgets ------------------------------------------------------------------------
+    # --- lookups and forgets ------------------------------------------------------------------------------------------
 
     def found(self, iatt: Iatt, parent: Node, name: bytes) -> Node:
-        """The kernel is told of an object at a name."""
+        """Record a reply that gives the kernel an object under a name, and increment its lookup count."""
         node = self._by_gfid.get(iatt.gfid)
         if node is None:
             node = self._added(iatt.gfid)
@@ -165,7 +165,7 @@ class Nodes:
         return node
 
     def _added(self, gfid: Gfid) -> Node:
-        """If another object has this number already, which is most unlikely, the next free one is taken."""
+        """Add a node. In the unlikely case that its ID is taken, use the next free one."""
         number = gfid.ino
         while number <= kernel.ROOT or number in self._by_number:
             number = number + 1 & 0xFFFFFFFFFFFFFFFF
@@ -173,13 +173,13 @@ class Nodes:
         return node
 
     def gone(self, parent: Node, name: bytes) -> None:
-        """There is nothing at this name any more."""
+        """Record that this directory entry no longer exists."""
         self.leave((parent.number, name))
 
     def moved(self, old_parent: Node, old: bytes, new_parent: Node, new: bytes) -> None:
         node = self._seen.get((old_parent.number, old))
         if node is None or node is self._seen.get((new_parent.number, new)):
-            return  # two names of one file: a rename leaves both
+            return  # renaming between two links to one file keeps both
         self.leave((old_parent.number, old))
         self.gone(new_parent, new)
         place = new_parent.number, new
@@ -204,16 +204,18 @@ class Nodes:
         del self._by_number[node.number], self._by_gfid[node.gfid]
         self._forget(node.gfid)
 
-    # --- names -------------------------------------------------------------------------------------------------------
+    # --- directory entries --------------------------------------------------------------------------------------------
 
     def loc(self, parent: Node, name: bytes) -> Loc:
-        """A name, with the object that the kernel has seen there. So a caller never removes a newer object that another
-        client has put there meanwhile."""
+        """Return the loc of an entry, with the gfid that the kernel has seen there.
+
+        The gfid keeps a caller from removing a newer object that another client has put there in the meantime.
+        """
         seen = self._seen.get((parent.number, name))
         return Loc(NULL_GFID if seen is None else seen.gfid, parent.gfid, name)
 
     def path(self, parent: Node, name: bytes) -> bytes | None:
-        """The path below the root, as far as the kernel knows it."""
+        """Return an entry's path relative to the root, or None if the kernel's entries do not lead there."""
         names, root, by_number = [name], self.root, self._by_number
         while parent is not root:
             if not parent.places or len(names) == DEPTH_MAX:
@@ -226,8 +228,10 @@ class Nodes:
         return b"/".join(names[::-1])
 
     def place(self, node: Node) -> tuple[Node, bytes] | None:
-        """The directory and the name where the kernel has seen an object last. None if it has forgotten the directory:
-        it may still know a file by another hard link."""
+        """Return the parent and name under which the kernel last saw an object.
+
+        Return None if there is none or the kernel has forgotten the parent; it may still know a file by another link.
+        """
         if not node.places:
             return None
         number, name = node.places[-1]
@@ -237,7 +241,7 @@ class Nodes:
     # --- open files --------------------------------------------------------------------------------------------------
 
     def file(self, number: int) -> OpenFile:
-        """EBADF."""
+        """Return the open file with this handle. Raise EBADF if there is none."""
         try:
             return self._files[number]
         except KeyError:
@@ -250,7 +254,7 @@ class Nodes:
         return file
 
     def closed(self, file: OpenFile) -> set[Fd]:
-        """Returns the fds that nothing uses any more."""
+        """Remove an open file, and return the fds that are no longer used."""
         node = file.node
         del self._files[file.number]
         if len(node.opened) > 1:
@@ -263,7 +267,7 @@ class Nodes:
 
     @property
     def fds(self) -> set[Fd]:
-        """All that are open."""
+        """All open fds."""
         return {fd for file in self._files.values() for fd in _fds_of(file.node)}
 
 

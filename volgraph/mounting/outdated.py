@@ -1,4 +1,4 @@
-"""What other clients change, the kernel forgets: the attributes, contents and names that it has cached of it."""
+"""Invalidation of the kernel's cached attributes, data and directory entries after changes by other clients."""
 
 from __future__ import annotations
 
@@ -24,21 +24,27 @@ from .nodes import Place
 log = logging.getLogger("volgraph.mount")
 
 ANYTHING = (NULL_GFID, b"/")
-"""Stands for all objects. No change of a name looks like this."""
+"""Sentinel for "all objects". No real entry can have this name."""
 PAUSE_SECONDS = 0.01
-"""After a search through all names, so that the event loop gets its turn."""
+"""Pause after a scan of all entries, to let the event loop run."""
 AGAIN_SECONDS = 0.05
-"""The kernel knows an object only when the program that has asked for it has run again. News that came too early is
-told again after this time."""
+"""Delay before resending a notification that arrived too early.
+
+The kernel knows an object only once the process that looked it up has been scheduled again.
+"""
 DROP_SECONDS = 0.2
-"""How long a request waits until a name is dropped. Not for ever: its own program may have locked that directory."""
+"""How long a request waits for an entry to be dropped. It is bounded because the caller may hold that directory's lock.
+"""
 TOLD_SECONDS = 5.0
-"""How long a lock is held back until the kernel has all news. A program that hangs in a directory holds them up."""
+"""How long a lock grant waits for pending invalidations, which a process that hangs in a directory can block."""
 
 
 class Outdated:
-    """A thread tells the kernel. There the telling may wait for a program that has just locked the same directory, and
-    that program for an answer of the event loop."""
+    """Sends invalidations to the kernel from a separate thread.
+
+    An invalidation can block on a process that holds the directory's lock, while that process waits for a reply from
+    the event loop.
+    """
 
     def __init__(self, device: Device) -> None:
         self._device = device
@@ -47,21 +53,21 @@ class Outdated:
         self._queue: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
         self._queued: set[tuple[Gfid, bytes]] = set()
         self._given = self._done = 0
-        """How many jobs the thread was given, and has done."""
+        """The number of jobs submitted to the thread, and the number completed."""
         self._thread = threading.Thread(target=self._work, name="volgraph mount", daemon=True)
         self._thread.start()
         self._session.outdated = self
         hear_changes(self._session.top, self._heard, self._session.callers.client)
 
     async def stop(self) -> None:
-        """While the event loop still answers the kernel: otherwise the thread might wait for ever."""
+        """Stop the thread. Call this while the event loop still serves requests, or the thread may block forever."""
         hear_no_more(self._session.top, self._heard)
         self._session.outdated = None
         self._queue.put(None)
         await anyio.to_thread.run_sync(self._thread.join)
 
     async def all_told(self, seconds: float = TOLD_SECONDS) -> None:
-        """Wait until the kernel has the news that has come so far."""
+        """Wait at most `seconds` until the kernel has received the invalidations queued so far."""
         if self._done < self._given:
             reached = asyncio.Event()
             self._give(partial(self._loop.call_soon_threadsafe, reached.set))
@@ -69,13 +75,13 @@ class Outdated:
                 await reached.wait()
 
     async def drop_name(self, place: Place) -> None:
-        """Make the kernel drop a name that is gone, with all that it has cached below."""
+        """Make the kernel drop an entry that no longer exists, with everything cached below it."""
         self._give(partial(self._send, kernel.outdated_name(*place, flags=0)))
         await self.all_told(DROP_SECONDS)
 
     def _heard(self, event: ObjectsChanged) -> None:
         if not self._device.ready.settled:
-            return  # the kernel knows nothing yet, and Linux refuses news before its greeting is answered
+            return  # nothing is cached yet, and Linux rejects notifications before the INIT reply
         self._session.overtaken |= self._session.describing
         for each in event.objects or (ANYTHING,):
             if (node := self._session.nodes.known(each[0])) is not None:
@@ -99,17 +105,17 @@ class Outdated:
             self._done += 1
 
     def _tell(self, changed: tuple[Gfid, bytes], is_last_try: bool) -> None:
-        self._queued.discard(changed)  # before the kernel is told: a change from now on is told again
+        self._queued.discard(changed)  # before sending, so that any later change is queued again
         known = [self._send(message) for message in self._messages(*changed)]
         if changed != ANYTHING and known[:1] == [False] and not is_last_try:
             self._loop.call_soon_threadsafe(self._loop.call_later, AGAIN_SECONDS, self._tell_soon, changed, True)
 
     def _send(self, message: bytes) -> bool:
-        """False if the kernel does not know the object or the name: not yet, or not any more."""
+        """Send a notification. Return False if the kernel does not currently know the object or entry."""
         try:
             os.write(self._device.file, message)
         except OSError as error:
-            if error.errno not in (errno.ENOENT, errno.ENODEV, errno.ENOTCONN):  # the last two: it was unmounted
+            if error.errno not in (errno.ENOENT, errno.ENODEV, errno.ENOTCONN):  # the last two mean unmounted
                 seconds = f"{self._session.cache:g} s, as --cache says"
                 log.warning("programs may see old names or contents for %s: %s", seconds, error)
             return error.errno != errno.ENOENT
@@ -128,7 +134,7 @@ class Outdated:
             if name:
                 yield kernel.outdated_name(node.number, name)
                 return
-            for place in node.places:  # GlusterFS tells a rename of the object alone
+            for place in node.places:  # GlusterFS reports a rename only as a change to the object
                 yield kernel.outdated_name(*place)
             if node.is_directory:
                 for number, each in nodes.names:

@@ -1,4 +1,4 @@
-"""From a request of the kernel to the function that answers it."""
+"""The table that maps FUSE requests to their handlers."""
 
 from __future__ import annotations
 
@@ -19,12 +19,14 @@ from .session import Session
 from .shared_memory import SharedMemory
 
 Answering: TypeAlias = Callable[[Caller, Node, Any], Awaitable[Buffer | int]]
-"""Returns the answer. An errno that each new file meets is returned, too, as raising it takes longer."""
+"""A handler. It returns the reply body, or an errno that every new file encounters, because raising is slower."""
 
 
 def answering(session: Session) -> dict[int, Answering]:
-    """One function for each request that becomes fops. Any other is ENOSYS: the kernel does without, and does not ask
-    again."""
+    """Return the handler for each request that needs fops.
+
+    Unsupported requests get ENOSYS, after which the kernel does without them and never sends them again.
+    """
     attributes, directories, locks, memory = (
         Attributes(session),
         Directories(session),

@@ -1,4 +1,4 @@
-"""What all requests of one mount share."""
+"""The state that all requests of one mount share."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NOT_CACHED = kernel.Answers(0)
 
 
 class Telling(Protocol):
-    """What requests use of `Outdated`."""
+    """The part of `Outdated` that the handlers use."""
 
     async def all_told(self) -> None: ...
     async def drop_name(self, place: Place) -> None: ...
@@ -28,8 +28,11 @@ class Telling(Protocol):
 
 @define(eq=False)
 class Session:
-    """`cache` is for how many seconds the kernel may use names and attributes without asking again. `spec`: how
-    commands name the volume."""
+    """The state of one mount.
+
+    `cache` is the number of seconds for which the kernel may cache directory entries and attributes. `spec` is how
+    suggested commands refer to the volume.
+    """
 
     graph: Graph
     cache: float
@@ -42,10 +45,13 @@ class Session:
     callers: Callers = field(init=False)
     outdated: Telling | None = field(init=False, default=None)
     describing: set[int] = field(init=False, factory=set)
-    """The requests under way whose answers have attributes, by their numbers."""
+    """The IDs of the in-flight requests whose replies contain attributes."""
     overtaken: set[int] = field(init=False, factory=set)
-    """Those of them that began before the last news of a change. Their answers may be older than the news, and the
-    kernel cannot forget what it does not have yet. So while there are any, it may cache no answer."""
+    """The subset of `describing` that started before the latest change notification.
+
+    Their replies may predate the change, and the kernel cannot invalidate what it has not cached yet. So while this set
+    is not empty, no reply may be cached.
+    """
     _answers: kernel.Answers = field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -61,12 +67,12 @@ class Session:
         return NOT_CACHED if self.overtaken else self._answers
 
     def glance(self, caller: Caller, parent: Node, name: bytes) -> Iatt | None:
-        """What stands at a name, if the volume can tell it at once: attributes, or `NO_OBJECT`."""
+        """Resolve an entry synchronously. Return its attributes, `NO_OBJECT`, or None if a lookup is needed."""
         path = self.nodes.path(parent, name)
         return None if path is None else self.top.glance(caller.brief, self.nodes.loc(parent, name), path)
 
     def glance_at(self, caller: Caller, node: Node) -> Iatt | None:
-        """The attributes of an object, if the volume can tell them at once."""
+        """Return an object's attributes if the volume can supply them synchronously, else None."""
         if node is self.nodes.root:
             return self.top.glance(caller.brief, node.loc, b"")
         place = self.nodes.place(node)
@@ -74,7 +80,7 @@ class Session:
         return found if found is not None and found is not NO_OBJECT and found.gfid == node.gfid else None
 
     def found(self, iatt: Iatt, parent: Node, name: bytes) -> bytes:
-        """The answer for an object that was found or made at a name."""
+        """Register an object that was looked up or created under a name, and return the reply."""
         return self.entry(iatt, self.nodes.found(iatt, parent, name))
 
     def entry(self, iatt: Iatt, node: Node) -> bytes:
@@ -84,19 +90,22 @@ class Session:
         return self.answers.attributes(node.number, iatt, node.ctime_ns(iatt))
 
     def has_no_acl(self, gfid: Gfid) -> None:
-        """A listing has told it. `ls -l` asks about each name right afterwards."""
+        """Cache that a listing showed no ACL for the object. `ls -l` queries each entry right after the listing."""
         node = self.nodes.known(gfid)
         if node is not None:
             node.no_acl_until = self.cached_until
 
     @property
     def cached_until(self) -> float:
-        """How long an answer of now may be used."""
+        """The time until which a result obtained now may be cached."""
         return self.now() + (0 if self.overtaken else self.cache)
 
     def opened(self, file: OpenFile, *, direct: bool = False) -> bytes:
-        """The answer for an opened file. Without `cache` the kernel reads anew whatever it has kept of the contents.
-        `direct`: it keeps none, and refuses shared mappings."""
+        """Return the reply for an opened file.
+
+        If `cache` is 0, the kernel discards the data that it has cached. With `direct` it caches no data and refuses
+        shared mappings.
+        """
         how = kernel.DIRECT_IO if direct else kernel.KEEP_CACHE if self.cache else 0
         return kernel.OPENED.pack(file.number, how, 0)
 
@@ -131,7 +140,7 @@ class Session:
             top.release(fd)
 
     def end(self) -> None:
-        """Give back all locks and open files."""
+        """Release all locks and open files."""
         for fd in self.nodes.fds:
             self.top.release(fd)
         self.top.disconnect(self.callers.client)

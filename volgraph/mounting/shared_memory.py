@@ -1,9 +1,9 @@
-"""Files that programs share memory through: only one mount at a time has them open for writing.
+"""Protection for files that are used as shared memory: only one mount at a time may open them for writing.
 
-SQLite in WAL mode maps `NAME-shm` into memory (mmap), and LMDB `lock.mdb`. What one program changes there, the others
-on its mount see at once; a program on another machine does not. It would overwrite rows that were committed, or die of
-a bus error. So an open for writing is refused while another mount has the file open for that. A mount that only reads
-the file cannot map it: the kernel refuses shared mappings of a file with direct I/O.
+SQLite in WAL mode maps `NAME-shm` with mmap, and LMDB maps `lock.mdb`. Processes on one mount see each other's changes
+immediately, but a process on another machine does not. It would overwrite committed rows or crash with SIGBUS. So
+opening such a file for writing fails while another mount has it open for writing. A mount that only reads the file
+cannot map it, because it uses direct I/O, for which the kernel refuses shared mappings.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ log = logging.getLogger("volgraph.mount")
 
 ENDINGS = (b"-shm", b"lock.mdb")
 GUARD = Flock(LockType.WRITE, kernel.OFFSET_MAX - 1, 1)
-"""The mount that may map the file has this lock. No program locks a byte so far behind the end."""
+"""The lock held by the mount that may map the file. No application locks a byte at so high an offset."""
 GRACE_SECONDS = 0.5
-"""So long the mount where the last program has just closed the file may take to give it back."""
+"""How long to wait for another mount to release the lock after its last close of the file."""
 PAUSE_SECONDS = 0.02
 
 
@@ -40,7 +40,7 @@ class SharedMemory:
     _one_at_a_time: asyncio.Lock = field(init=False, factory=asyncio.Lock)
 
     async def opened(self, caller: Caller, node: Node, fd: Fd) -> bytes:
-        """The answer for a file that was opened. EBUSY."""
+        """Register an opened file and return the reply. Raise EBUSY if another mount holds the file's lock."""
         file = self.session.nodes.opened(node, fd)
         for _, name in node.places:
             if name.endswith(ENDINGS):
@@ -56,14 +56,14 @@ class SharedMemory:
         return self.session.opened(file, direct=node.guard is None)
 
     def closed(self, file: OpenFile) -> set[Fd]:
-        """Returns the fds that are closed with it."""
+        """Close an open file, release the fds that are no longer used and return them."""
         unused = self.session.nodes.closed(file)
         for fd in unused:
             self.session.top.release(fd)
         return unused
 
     async def _guard(self, caller: Caller, file: OpenFile) -> None:
-        """Take the lock through the first file that is open for writing. Its fd stays until the last one is closed."""
+        """Take the lock through the first writable fd, which stays open until the file's last handle is closed."""
         clock, node = self.session.graph.seams.clock, file.node
         flock = attrs.evolve(GUARD, owner=caller.brief.lk_owner)
         async with self._one_at_a_time:
@@ -80,7 +80,7 @@ class SharedMemory:
                     await clock.sleep(PAUSE_SECONDS)
 
     def _refused(self, node: Node) -> OSError:
-        """Programs tell only that the disk has failed, so the log says what helps."""
+        """Log the cause and a remedy, because applications report only an I/O error. Return the EBUSY to raise."""
         name = printable(os.fsdecode(node.places[-1][1])) if node.places else "a file"
         why = "another mount has it open, and programs on two mounts cannot share memory"
         log.warning("%s: %s (SQLite works on both after PRAGMA journal_mode=delete)", name, why)

@@ -1,4 +1,4 @@
-"""Which directories a volume can be mounted at."""
+"""Validation of mount points."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from .mount_points import TYPE, mounted_at, real_path
 
 
 def usable(graph: Graph, directory: str) -> str:
-    """The real path of a directory that a volume can be mounted at. The graph need not be open. ENOENT ENOTDIR
-    ENOTEMPTY EBUSY EINVAL."""
+    """Check that a volume can be mounted at `directory`, and return its real path. The graph need not be open.
+
+    Raise ENOENT, ENOTDIR, ENOTEMPTY, EBUSY or EINVAL if it cannot.
+    """
     place = real_path(directory)
     there = mounted_at(place)
     if there is not None and there.type == TYPE:
@@ -31,7 +33,7 @@ def usable(graph: Graph, directory: str) -> str:
 
 
 def _refuse_overlap(place: str, directory: str, name: str, brick: str) -> None:
-    """A brick inside its own mount, or the other way round, would wait for itself."""
+    """Raise EINVAL if the brick is inside the mount point or vice versa, because the mount would deadlock."""
     shared = os.path.commonpath([place, brick])
     if shared == brick:
         raise OSError(errno.EINVAL, f"it lies in the brick '{name}': mount at a directory outside", directory)

@@ -1,4 +1,4 @@
-"""Which programs use a directory."""
+"""Discovery of the processes that use a directory."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import suppress
 
 
 def users_of(directory: str) -> Iterator[str]:
-    """The programs that have something open in a directory, or work in it, as far as this user may see that."""
+    """Yield the processes with an open file or working directory in `directory`, as far as this user can see."""
     inside = directory.rstrip("/") + "/"
     for process in sorted({*filter(str.isdecimal, os.listdir("/proc"))} - {str(os.getpid())}, key=int):
         with suppress(OSError):
