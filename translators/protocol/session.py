@@ -44,7 +44,9 @@ FRAMES_AT_ONCE = 64
 SECONDS_AT_ONCE = 0.0005
 """Limits on the number of records processed, and on the time spent, before yielding to other tasks."""
 FRAMES_TOGETHER = 3
-"""Records that are processed regardless of the time limit. One caller sends this many together and needs all replies.
+"""This many records are processed regardless of the time limit.
+
+One caller sends as many in a batch and needs all their replies.
 """
 WAITING_MAX = 4096
 """Maximum number of queued records. Above it, the server stops reading."""

@@ -33,7 +33,9 @@ AGAIN_SECONDS = 0.05
 The kernel knows an object only once the process that looked it up has been scheduled again.
 """
 DROP_SECONDS = 0.2
-"""How long a request waits for an entry to be dropped. It is bounded because the caller may hold that directory's lock.
+"""How long a request waits for an entry to be dropped.
+
+The wait is bounded because the calling process may itself hold that directory's lock.
 """
 TOLD_SECONDS = 5.0
 """How long a lock grant waits for pending invalidations, which a process that hangs in a directory can block."""
