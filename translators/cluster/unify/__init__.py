@@ -1,60 +1,82 @@
-"""cluster/unify: the files of many children in one tree. To be read in this order:
+"""cluster/unify: present the files of many children as one tree.
 
-    unify                every fop, the options, and when a unify is up
-    members              the namespace and the children: which are up, and which answers for an object
-    dead_disks           a disk that has just died counts as away at once
-    own_keys             the extended attributes that a unify keeps for itself
-    one_place            the fops that one member answers alone: contents, xattrs, locks
-    using                how such a fop finds the member, also while files move
-    holders              which child holds a file
-    glancing             what stands at a path, told at once
-    verdict              what the answers of several members mean, as pure functions
-    attributes, listing  the fops that join the answers of the namespace and a holder
-    access_lists         access control lists: on the holder and in the namespace
+Terms used in this package:
 
-how names change
-    names                make and remove them: the order of the steps
-    new_files            the steps of a new file
-    at_once              the same steps, and those of a flush, where no member waits
-    schedulers, policies which child gets a new file
-    strays               what is in the way on a child is renamed
+- member: a child, or the namespace.
+- namespace entry: the empty placeholder that the namespace keeps for each file, under the same name and gfid.
+- holder: the child that stores a file's data.
+- label: an xattr on the namespace entry with the holder's disk id and the file's size and mtime.
+- intent: a write-ahead record of a multi-step operation.
+- backlog (`Debt`): the operations that a child missed, to be replayed later.
+- orphan (`stray`): an object on a child that the namespace does not list.
+- quarantined (`kept_out`): up, but not used, for example because the wrong disk is mounted.
+- offline (`away`): down or quarantined.
+- exclusive access (`Members.is_alone`): every change to the members goes through this unify.
+- generation number (`milestone`): an on-disk counter that detects a rolled-back member.
+- epoch (`Members.generation`): an in-memory counter that invalidates what is cached about the members.
+
+Modules, in reading order:
+
+    unify                the translator: fops, options and up/down state
+    members              member state, and the cache of object locations
+    dead_disks           treats a disk that has just failed as offline
+    own_keys             internal xattr keys
+    one_place            fops that a single member serves: data, xattrs, locks
+    using                routes those fops, also during migration
+    holders              finds the holder of a file
+    glancing             synchronous path resolution
+    verdict              pure functions that combine the members' replies
+    attributes, listing  fops that merge the replies of the namespace and a holder
+    access_lists         ACLs, stored on the holder and in the namespace
+
+Entry operations:
+
+    names                link, unlink, mkdir and rmdir, and the order of their steps
+    new_files            file creation
+    at_once              synchronous fast path for create and flush
+    schedulers, policies placement of new files
+    strays               renames orphans that block a name
     moving               rename
-    locking, transaction the locks around the steps, and what happens where two clients meet
-    own_locks            the same locks, where one program has the disks to itself
-    intents, journal     what is written down before the first step
-    hidden               what the namespace has for that, and callers do not see
-    finishing            how a change is completed after a step failed, or its client died
+    locking, transaction entry locks, and retry after meeting an intent
+    own_locks            in-process entry locks for exclusive access
+    intents, journal     write-ahead records
+    hidden               reserved entries in the roots
+    finishing            recovery after a failed step or a client crash
 
-how files move to another disk while programs use them
-    leases               what clients know of places counts only while they hold a lease
-    relocating, copying  one file moves
-    emptying, moved      `volgraph drain` and `volgraph balance`, and how far they are
-    rescuing             the drain of a disk that can only be read
-    mirrors_below        what a child that is a mirror is asked before a step that cannot be taken back
+Online migration:
 
-when a child is away
-    labels               which disk has a file, and how long it is
-    debts                what a child has missed is written down
-    paying               and done when the child is back
+    leases               placement leases, which keep cached locations valid
+    relocating, copying  migration of one file
+    emptying, moved      `volgraph drain` and `volgraph balance`, and their progress
+    rescuing             drain of a read-only disk
+    mirrors_below        checks on a mirror child before an irreversible step
 
-when a child or the namespace was replaced
-    looking              the disks are looked at before names are read or changed
-    known_disks          each child is known by an id: an empty mount point is a disk that is away
-    milestones           a disk or a namespace that is an older state of itself is not used
-    mirror_copies        nor is a second copy of one mirror
-    twins                a disk that becomes a copy of a mirror keeps its id
-    lost_namespace       an empty namespace is refused
-    directory_heal       directories are made again where they are missing
-    looking_over         `volgraph heal` compares the namespace with the children
-    misplaced_directories  and moves directories that a child has under an old path
-    found_by_fsck        and those that fsck has put into lost+found
-    adopting             what only a child has is entered into the namespace
-    saved_anew           and so is a file that a person has saved anew on its disk
-    decided_below        and one that a person has chosen in a mirror below
+Offline children:
 
-what an afr above a unify asks for
-    missed               the record of what other copies missed
-    suspicion            whether a node has lost its power, and perhaps data
+    labels               the holder, size and mtime of each file
+    debts                writes the backlog
+    paying               replays the backlog
+
+Replaced members, and repair:
+
+    looking              verifies the members before entries are read or changed
+    known_disks          disk ids, which tell an empty mount point from a disk
+    milestones           generation numbers, which detect a rolled-back member
+    mirror_copies        rejects replicas of a mirror that are used as plain disks
+    twins                keeps the id of a disk that becomes a replica of a mirror
+    lost_namespace       rejects an empty namespace
+    directory_heal       recreates missing directories
+    looking_over         `volgraph heal`: compares the namespace with the children
+    misplaced_directories  moves directories that a child has at an old path
+    found_by_fsck        finds objects that fsck moved to lost+found
+    adopting             adds orphans to the namespace
+    saved_anew           adopts files that were replaced out of band
+    decided_below        adopts the file chosen in a conflict on a mirror child
+
+Support for an afr above the unify:
+
+    missed               the journal of changes that other replicas missed
+    suspicion            reports members that may have lost data in a power failure
 """
 
 from .unify import Unify

@@ -1,5 +1,8 @@
-"""Access control lists judge together with mode and owner. So they stand where these stand, too: a file's on its holder
-and in the namespace, a directory's in the namespace and on all children, where new files inherit its default list."""
+"""POSIX ACLs.
+
+An ACL is evaluated together with mode and owner, so it is stored wherever they are. A file's ACL is on its holder and
+in the namespace. A directory's ACLs are in the namespace and on all children, where new files inherit the default ACL.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,13 @@ from .verdict import ABSENT
 
 KEYS = frozenset((ACCESS, DEFAULT))
 Lists: TypeAlias = Mapping[str, bytes | None]
-"""By key. None: there is none."""
+"""ACL values by xattr key; None for an ACL that is absent."""
 
 
 async def set_everywhere(
     members: Members, call: Call, place: Translator, gfid: Gfid, at_place: Awaitable[Acknowledged], lists: Lists
 ) -> Acknowledged:
-    """`at_place` changes the node that answers for the object; then the others follow."""
+    """Await `at_place`, which changes the ACLs on `place`, then apply `lists` to the other members that store them."""
     reply = await at_place
     taking_part = [child for child in members.children if child.name not in members.kept_out]
     others = taking_part if place is members.namespace else [members.namespace]
@@ -30,7 +33,7 @@ async def set_everywhere(
     if failed and place is not members.namespace:
         raise failed[0]
     if failed:
-        members.inodes[gfid].compared = -1  # the next lookup mends it
+        members.inodes[gfid].compared = -1  # the next lookup repairs it
     return reply
 
 
@@ -47,8 +50,10 @@ async def _follow(nodes: Sequence[Translator], call: Call, gfid: Gfid, lists: Li
 
 
 async def heal(members: Members, gfid: Gfid, outcomes: Sequence[Outcome[LookedUp]]) -> None:
-    """Give each child the lists that a directory has in the namespace. `outcomes`: what the children have answered when
-    they were asked for `KEYS`."""
+    """Copy a directory's ACLs from the namespace to each child on which they differ.
+
+    `outcomes` are the children's replies to a lookup that requested `KEYS`.
+    """
     asked = members.own_call(dict.fromkeys(KEYS, 0))
     wanted = _lists((await members.namespace.lookup(asked, Loc(gfid))).xdata)
     for outcome in outcomes:
@@ -57,7 +62,7 @@ async def heal(members: Members, gfid: Gfid, outcomes: Sequence[Outcome[LookedUp
 
 
 async def enter(members: Members, child: Translator, gfid: Gfid) -> None:
-    """Give the namespace the lists of an object that a child has."""
+    """Copy an object's ACLs from `child` to the namespace."""
     found = _lists((await child.lookup(members.own_call(dict.fromkeys(KEYS, 0)), Loc(gfid))).xdata)
     await _follow([members.namespace], members.own_call(), gfid, {key: value for key, value in found.items() if value})
 

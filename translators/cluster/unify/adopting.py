@@ -1,5 +1,7 @@
-"""Entering a stray into the namespace, because a person has asked for it. Nothing is overwritten: where another object
-has the name, the stray gets another one."""
+"""Adopt orphans into the namespace at the operator's request.
+
+Nothing is overwritten: an orphan whose name belongs to another object is renamed.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +29,12 @@ TARGET_BYTES_MAX = 4096
 def present_ones_first(
     members: Members, there: Mapping[Translator, Mapping[bytes, Entry]]
 ) -> Iterator[tuple[Translator, bytes, Entry]]:
-    """The entries of the children in one directory. Of several at one name, the first is to get it.
+    """Yield the children's entries in one directory. Of several with one name, the one to keep it comes first.
 
-    Of one file on several disks, that is the version that was written last. While a lost namespace is built anew, it is
-    the later one of different files, too, but none of a disk that is known to be older. For all else the order of the
-    children counts."""
+    Among copies of one file, the most recently modified comes first. While a lost namespace is rebuilt, the same goes
+    for different files, except that those on a disk known to be outdated come last. Otherwise the order of the children
+    decides.
+    """
     by_name = defaultdict[bytes, list[tuple[Translator, Entry]]](list)
     for child, entries in there.items():
         for name, entry in entries.items():
@@ -47,12 +50,14 @@ def present_ones_first(
 
 
 async def adopt_file(members: Members, child: Translator, loc: Loc) -> str:
-    """Returns the new name, or "" if it has kept its own. A file that the volume has already is entered, too: it may be
-    the only backup that a person has."""
+    """Adopt an orphaned file. Return a note with its new name, or "" if it kept its name.
+
+    A file with the same contents as an existing one is adopted as well: it may be the operator's only backup.
+    """
     async with locked(members, (loc,)):
         iatt = await with_gfid(members, child, loc)
         if await is_at(members, members.namespace, iatt.gfid, loc):
-            return ""  # a program has made the file just now
+            return ""  # a client has just created the file
         place, how = await _free_place(members, child, loc), ""
         if place != loc:
             how = await beside_known_file(members, child, loc, iatt)
@@ -64,8 +69,11 @@ async def adopt_file(members: Members, child: Translator, loc: Loc) -> str:
 
 
 async def holder_of_original(members: Members, child: Translator, gfid: Gfid, loc: Loc) -> Translator | None:
-    """For a stray with the gfid of a file of the volume: the other child that has that file, and not under this name.
-    None: the stray is a name of the file itself."""
+    """For an orphan with the gfid of a known file, return the other child that holds that file.
+
+    Return None if the orphan is a name of the file itself: the label names no other child, or that child also has the
+    file at `loc`.
+    """
     label = await label_of(members, gfid)
     holder = None if label is None else members.child_with(label.disk)
     if holder is None or holder is child:
@@ -74,8 +82,11 @@ async def holder_of_original(members: Members, child: Translator, gfid: Gfid, lo
 
 
 async def adopt_copy(members: Members, child: Translator, loc: Loc) -> str:
-    """As `adopt_file`, for a stray that has the gfid of a file on another child. It becomes a file of its own. As a
-    hard link of the other one, each change of it would overwrite a file that the person has not named."""
+    """Like `adopt_file`, for an orphan that has the gfid of a file on another child.
+
+    The orphan is copied to a new gfid. If it were adopted as a hard link, every write to it would modify a file that
+    the operator did not name.
+    """
     async with only_mover(members):
         try:
             old = (await child.lookup(members.own_call(), loc)).iatt
@@ -94,7 +105,7 @@ async def adopt_copy(members: Members, child: Translator, loc: Loc) -> str:
 
 
 async def adopt_directory(members: Members, child: Translator, loc: Loc) -> str:
-    """The directory is entered, or joined with the one that has its name. What is in it is entered after it."""
+    """Adopt a directory, or merge it with the directory of the same name. Its contents are adopted afterwards."""
     call = members.own_call()
     async with locked(members, (loc,)):
         try:
@@ -117,7 +128,7 @@ async def adopt_directory(members: Members, child: Translator, loc: Loc) -> str:
 
 
 async def _join_directories(members: Members, child: Translator, loc: Loc, known: Iatt) -> None:
-    """A child has another directory at the name of one of the volume: put what is in it into the right one."""
+    """If the child's directory at `loc` has another gfid than `known`, move its contents into the right one."""
     call = members.own_call()
     old = (await child.lookup(members.own_call({"gfid-req": known.gfid}), loc)).iatt.gfid
     if old == known.gfid:
@@ -131,7 +142,7 @@ async def _join_directories(members: Members, child: Translator, loc: Loc, known
 
 
 async def with_gfid(members: Members, child: Translator, loc: Loc) -> Iatt:
-    """The attributes of an object, which gets a gfid if it has none."""
+    """Return the attributes of an object, assigning it a gfid if it has none."""
     return (await child.lookup(members.own_call({"gfid-req": members.unify.seams.new_gfid()}), loc)).iatt
 
 
@@ -148,7 +159,7 @@ async def _names(members: Members, node: Translator, directory: Gfid) -> set[byt
 
 
 async def enter(members: Members, child: Translator, loc: Loc, iatt: Iatt) -> None:
-    """Make the stand-in. A second name of a file that was entered before is a link."""
+    """Create the namespace entry for a child's file, or a hard link if the gfid is already in the namespace."""
     namespace, call = members.namespace, members.own_call()
     with suppress(FileNotFoundError):
         await namespace.lookup(call, Loc(iatt.gfid))

@@ -1,7 +1,10 @@
-"""A new file where all members are disks that answer at once: its create, and its flush. The steps are those of
-new_files.py and of `OnePlace.flush`. But nothing else runs between them, so they need no task and no lock.
+"""Synchronous fast path for create and flush, used when all members are local bricks that never suspend.
 
-If a step of a create fails, it is undone, and new_files.py begins anew: only that file knows what to do about an error.
+The steps are those of `NewFile.make` and `OnePlace.flush`. Nothing else can run between them, so they need no task and
+no lock.
+
+If a step of a create fails, it is rolled back and the create is retried through `NewFile.make`, which has all the error
+handling.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from .verdict import ABSENT, merged
 def create_at_once(
     members: Members, scheduler: Scheduler, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd
 ) -> Made | None:
-    """None: it was not done, and nothing is left of it."""
+    """Create a file without suspending. Return None, leaving nothing behind, if the slow path must be used."""
     leases, journal = members.leases, members.journal
     if not (members.knows_its_disks and leases.has_all) or members.own_locks.is_taken((loc.parent, loc.name)):
         return None
@@ -38,14 +41,14 @@ def create_at_once(
     if not journal.write_at_once(gfid, intent):
         return None
     entering = call.with_xdata({"gfid-req": gfid, members.keys.label: label_of_new_file(disk)})
-    entry: Any = None  # this and `made` are each a `ReadyReply`
+    entry: Any = None  # `entry` and `made` are `ReadyReply` objects
     try:
         entry = members.namespace.mknod(entering, loc, S_IFREG | mode & 0o7777, 0, umask)
         made: Any = child.create(call, loc, flags | os.O_CREAT | os.O_EXCL, mode, umask, fd)
     except OSError as error:
         if error.errno in NOT_ENTERED if entry is None else _undone(members, child, gfid, loc):
             return None
-        journal.keep(gfid, intent)  # the next call that meets the name completes or undoes it
+        journal.keep(gfid, intent)  # the next call that accesses the name completes or rolls back the create
         raise
     scheduler.placed(child)
     fd.gfid = gfid
@@ -56,7 +59,7 @@ def create_at_once(
 
 
 def flush_at_once(members: Members, call: Call, fd: Fd, holder: Translator) -> Awaitable[Acknowledged]:
-    """The fd is open on `holder`, under its lease."""
+    """Flush `fd` and update the label. The fd must be open on `holder`, under its lease."""
     reply = holder.flush(call, fd)
     if fd.gfid in members.written:
         flushed(members, fd.gfid)
@@ -72,7 +75,7 @@ def flush_at_once(members: Members, call: Call, fd: Fd, holder: Translator) -> A
 
 
 def _undone(members: Members, child: Translator, gfid: Gfid, loc: Loc) -> bool:
-    """Remove the entry from the namespace, if the child is sure to lack the file."""
+    """Remove the namespace entry if `child` certainly lacks the file. Return True if it was removed."""
     try:
         child.lookup(members.brief, Loc(gfid))
     except OSError as error:

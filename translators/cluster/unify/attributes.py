@@ -1,5 +1,8 @@
-"""Attributes: those of a directory are the namespace's. Of a file, mode and owner are the namespace's, the rest is the
-holder's."""
+"""The stat and setattr fops.
+
+A directory's attributes come from the namespace. A file's mode and owner come from the namespace, and the rest from its
+holder.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +40,10 @@ async def fstat(members: Members, call: Call, fd: Fd) -> Attributes:
 
 
 async def _with_entry(members: Members, call: Call, gfid: Gfid, at_holder: Awaitable[Attributes]) -> Attributes:
-    """Ask the holder and the namespace at the same time. An open file may have lost its last name: then the
-    namespace has no entry, and the holder's answer counts alone."""
+    """Stat the namespace entry concurrently with `at_holder`, and merge the replies.
+
+    An open file that has lost its last name has no entry. The holder's reply is then returned unchanged.
+    """
     at_holder = started(at_holder, members.tasks)
     try:
         entry = await members.namespace.stat(call.with_xdata(None), Loc(gfid))
@@ -75,8 +80,10 @@ async def fsetattr(members: Members, call: Call, fd: Fd, new: NewAttributes) -> 
 async def _labelled(
     members: Members, place: Translator, gfid: Gfid, new: NewAttributes, change: Awaitable[Changed]
 ) -> Changed:
-    """Write a new size or time into the label, too: rsync sets the time after it has closed the file. The caller keeps
-    the file from moving meanwhile, or the label would name a disk that the file has left."""
+    """Await `change`, and write a new size or mtime to the label: rsync sets the mtime after closing the file.
+
+    The caller must keep the file from migrating meanwhile, or the label could name a disk that the file has left.
+    """
     changed = await change
     if place is not members.namespace and (new.mtime_ns is not None or new.size is not None):
         with suppress(OSError):
@@ -87,7 +94,7 @@ async def _labelled(
 async def _set_file(
     members: Members, call: Call, gfid: Gfid, at_holder: Awaitable[Changed], new: NewAttributes
 ) -> Changed:
-    """First on the holder, then in the namespace. If the namespace fails, clients still see the old mode and owner."""
+    """Change the holder, then the namespace. If the namespace fails, clients still see the old mode and owner."""
     changed = await at_holder
     shared = _mode_and_owner(new)
     if shared.empty:
@@ -103,7 +110,7 @@ async def _set_file(
 
 
 async def _set_for_later(members: Members, call: Call, found: Found, new: NewAttributes) -> Changed:
-    """The holder is away, and gets mode and owner when it is back."""
+    """Set mode and owner in the namespace, and add a backlog entry for the offline holder."""
     await owe_file(members, found, NO_NAME)
     changed = await members.namespace.setattr(call.with_xdata(None), Loc(found.gfid), new)
     post = changed.post if found.label is None or changed.post is None else found.label.on(changed.post)
@@ -113,7 +120,10 @@ async def _set_for_later(members: Members, call: Call, found: Found, new: NewAtt
 async def _set_directory(
     members: Members, call: Call, gfid: Gfid, at_namespace: Awaitable[Changed], new: NewAttributes
 ) -> Changed:
-    """The namespace decides. A child that misses the change gets its mode and owner on the next lookup."""
+    """Change the namespace, which is authoritative, then the children.
+
+    A child that misses the change gets the mode and owner on the next lookup.
+    """
     changed = await at_namespace
     shared = _mode_and_owner(new)
     if not shared.empty:

@@ -1,4 +1,4 @@
-"""If a file blames other copies of an afr above, its stand-in says so, too (see cluster/remembered.py)."""
+"""Record on a file's namespace entry that the file blames other replicas of an afr above (see `Remembered`)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Xattrop = Callable[[], Awaitable[Xattrs]]
 def noting_blame(
     members: Members, place: Translator, gfid: Gfid, values: Mapping[str, bytes], wind: Xattrop
 ) -> Awaitable[Xattrs]:
-    """Wind an xattrop that has these `values`. One that changes no blame takes no further step."""
+    """Call `wind`, an xattrop with these `values`, and record any change of blame on the namespace entry."""
     keys = [key for key, value in values.items() if index_of(key) == XATTROP and any(value)]
     return _noted(members, gfid, keys, wind) if keys and place is not members.namespace else wind()
 
@@ -26,7 +26,7 @@ def noting_blame(
 async def _noted(members: Members, gfid: Gfid, keys: list[str], wind: Xattrop) -> Xattrs:
     reply = await wind()
     for key in keys:
-        with suppress(OSError):  # the marks are on the holder, and count as long as it is there
+        with suppress(OSError):  # the holder's counters are authoritative while it is online
             if counts(bytes(reply.values.get(key, b""))):
                 await members.namespace.setxattr(members.brief, Loc(gfid), {members.keys.blames + key: b"1"})
             else:
@@ -35,7 +35,7 @@ async def _noted(members: Members, gfid: Gfid, keys: list[str], wind: Xattrop) -
 
 
 async def remembered(members: Members, found: Found) -> Remembered | None:
-    """Of a file that no child can tell of. None if it has blamed no copy."""
+    """Return what the namespace records about an offline or lost file, or None if the file blames no replica."""
     if found.label is None or not (found.is_away or found.is_lost):
         return None
     told = (await members.namespace.getxattr(members.own_call(), Loc(found.gfid), None)).values
@@ -44,6 +44,6 @@ async def remembered(members: Members, found: Found) -> Remembered | None:
 
 
 async def tell_what_is_remembered(members: Members, found: Found) -> None:
-    """Raise the trouble of such a file, if there is more to say."""
+    """Raise `OutOfReach` for an offline or lost file that is recorded as blaming a replica."""
     if found.trouble is not None and (known := await remembered(members, found)) is not None:
         raise OutOfReach(found.trouble, known)

@@ -1,4 +1,4 @@
-"""How many copies a child keeps of a file: one on a single disk, two on a mirror of two."""
+"""The number of replicas that a child keeps of a file: one on a single disk, two on a two-way mirror."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from volgraph.graph import Translator
 
 
 def copies_kept(node: Translator, name: bytes) -> int:
-    """Of a file with this name. A server counts as one copy: what stands behind it is not known."""
-    from volgraph.translators.cluster.afr import Afr  # here: many volumes have none
+    """Return the number of replicas of a file with this name. A server counts as one, as its graph is unknown."""
+    from volgraph.translators.cluster.afr import Afr  # lazy import: many volumes have no afr
 
     below = [copies_kept(each, name) for each in node.below]
     if isinstance(node, Afr):
@@ -18,5 +18,5 @@ def copies_kept(node: Translator, name: bytes) -> int:
 
 
 def has_too_few(holder: Translator, wanted_on: Sequence[Translator], name: bytes) -> bool:
-    """Would a file have more copies on each of the children where it should be, than it has on its holder?"""
+    """Return whether every child in `wanted_on` would keep more replicas of the file than `holder` does."""
     return copies_kept(holder, name) < min(copies_kept(child, name) for child in wanted_on)

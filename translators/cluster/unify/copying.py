@@ -1,4 +1,4 @@
-"""Copying one file to another child. If programs write it meanwhile, it is copied again, as far as it differs."""
+"""Copy one file to another child. If clients write to it meanwhile, further passes copy the ranges that differ."""
 
 from __future__ import annotations
 
@@ -34,30 +34,30 @@ PIECE_BYTES = 1 << 20
 TARGET_BYTES_MAX = 4096
 
 BRICKS_OWN = ("trusted.gfid", "trusted.glusterfs.", "trusted.pgfid.", "glusterfs.", "trusted.volgraph.")
-"""Extended attributes that a brick or a unify keeps for itself begin so."""
+"""Prefixes of the xattrs that are internal to a brick or a unify."""
 
 
 @define(eq=False)
 class Copy:
-    """The copy of a file, in a child's folder for unfinished ones. It has the gfid of the file, or a `new` one."""
+    """A copy of a file in a child's staging directory. It has the file's gfid, unless `begin` is given a `new` one."""
 
     members: Members
     gfid: Gfid
     source: Translator
     target: Translator
     staged: Loc
-    """Its name in that folder."""
+    """The copy's entry in the staging directory."""
     fd: Fd
-    """Of the file."""
+    """The fd of the source file."""
     made: Fd
-    """Of the copy: the same one, unless the copy has a new gfid."""
+    """The fd of the copy: the same object as `fd`, unless the copy has a new gfid."""
     call: Call
     copied: Callable[[int], object]
-    """Told of each piece that is copied for the first time."""
+    """Called with the length of each chunk in the first pass."""
     is_fresh: bool = True
-    """The copy has no bytes yet."""
+    """True until the first pass has completed."""
     is_whole: bool = False
-    """The last `catch_up` got all the bytes that it asked for. Not so if a program has cut the file meanwhile."""
+    """Whether the last `catch_up` read all the bytes it requested. False if a client truncated the file meanwhile."""
 
     @classmethod
     async def begin(
@@ -69,7 +69,7 @@ class Copy:
         copied: Callable[[int], object] = lambda length: None,
         new: Gfid | None = None,
     ) -> Copy:
-        """ENOSPC and others of the target."""
+        """Create an empty copy in the staging directory of `target`. The target's errors, such as ENOSPC, propagate."""
         call = members.own_call()
         iatt = (await source.lookup(call, Loc(gfid))).iatt
         place = Loc(parent=await staging_folder(members, target), name=gfid.hex().encode())
@@ -91,16 +91,19 @@ class Copy:
         self.target.release(self.made)
 
     async def state(self) -> Iatt:
-        """The attributes of the file."""
+        """Return the current attributes of the source file."""
         return (await self.source.lookup(self.call, Loc(self.gfid))).iatt
 
     async def catch_up(self, size: int) -> None:
-        """Make the first `size` bytes equal, and drop what the copy has after them. Pieces of zeros stay holes."""
+        """Make the first `size` bytes of the copy equal to the source, and truncate the rest.
+
+        In the first pass, all-zero chunks are left as holes.
+        """
         call = self.call
         await self.target.ftruncate(call, self.made, size)
         self.is_whole = True
         for offset in range(0, size, PIECE_BYTES):
-            await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+            await anyio.lowlevel.checkpoint()  # bricks that never suspend would starve other tasks
             length = min(PIECE_BYTES, size - offset)
             if not self.is_fresh and await self._is_equal(offset, length):
                 continue
@@ -118,7 +121,10 @@ class Copy:
         return one == other
 
     async def take_attributes(self, iatt: Iatt) -> None:
-        """Give the copy the owner, xattrs, mode and times of the file. In this order: each may undo a later one."""
+        """Apply the file's owner, xattrs, mode and times to the copy.
+
+        The order matters: each step may reset what a later one sets.
+        """
         call, loc = self.call, Loc(self.made.gfid)
         xattrs = (await self.source.getxattr(call, Loc(self.gfid), None)).values
         xattrs = {
@@ -136,13 +142,13 @@ class Copy:
         await self.target.setattr(call, loc, times)
 
     async def sync(self) -> None:
-        """The bytes, and the names that the copy has got."""
+        """Sync the copy's data, and the names that it has been given."""
         if self.made.slots:
             await self.target.fsync(self.call, self.made)
 
 
 async def staging_folder(members: Members, child: Translator) -> Gfid:
-    """Made if it is not there."""
+    """Return the gfid of the child's staging directory, creating the directory if necessary."""
     try:
         return (await child.lookup(members.own_call(), STAGING)).iatt.gfid
     except OSError as error:
@@ -156,7 +162,7 @@ async def staging_folder(members: Members, child: Translator) -> Gfid:
 
 
 async def clear_staging(members: Members) -> None:
-    """Remove the unfinished copies of movers that were killed. The caller is the only mover."""
+    """Remove the incomplete copies that killed migrations left behind. The caller must hold `only_mover`."""
     call = members.own_call()
     for child in members.children_up:
         with suppress(OSError):

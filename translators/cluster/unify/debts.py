@@ -1,8 +1,9 @@
-"""What a child has missed while it was away is written down as a debt, and done when the child is back (see paying.py).
+"""The backlog: operations that a child missed while it was offline, to be replayed when it returns (see `pay`).
 
-A debt is an empty file in a hidden folder of the namespace. Its xattr says which object the child may still have under
-an old name, and where the object belongs. It is written before the name changes in the namespace. It only says where to
-look: the namespace decides what is done. So a debt does no harm if the change failed, or if it is paid twice.
+A backlog entry is an empty file in a hidden directory of the namespace. Its xattr identifies an object that the child
+may still have under an old name, and where the object belongs. The entry is written before the name changes in the
+namespace. It only says where to look, and the namespace decides what is done. So an entry is harmless if the operation
+failed, and replay is idempotent.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from .verdict import ABSENT
 NO_NAME = Loc()
 
 ATTEMPTS_MAX = 5
-"""How often a debt is written, as another client that has paid all may remove the folder just then."""
+"""Maximum attempts to write an entry. Another client that has just emptied the backlog may remove its directory."""
 
 _DEBT = struct.Struct(">B16s16s16s16sB")
 _VERSION = 1
@@ -34,15 +35,18 @@ _VERSION = 1
 
 @frozen
 class Debt:
-    """`disk`: the id of the disk that is away; "" if any of those that are away may have the object. `at`: the old name
-    there, without a name if only mode and owner have changed. `to`: where it belongs; None: nowhere."""
+    """One backlog entry.
+
+    `disk` is the id of the offline disk, or "" if any offline disk may have the object. `at` is the old location on
+    that disk; its name is empty if only mode and owner changed. `to` is where the object belongs, or None if nowhere.
+    """
 
     gfid: Gfid
     disk: str
     at: Loc = NO_NAME
     to: Loc | None = None
     written_ns: int = field(default=0, eq=False)
-    """When it was written down: the time of its file."""
+    """When the entry was written: the mtime of its file."""
 
     def encode(self) -> bytes:
         at, to, disk = self.at, self.to or NO_NAME, bytes.fromhex(self.disk) or NULL_GFID
@@ -50,7 +54,7 @@ class Debt:
 
     @classmethod
     def decode(cls, raw: bytes) -> Debt | None:
-        """None for what a later version of volgraph has written: it is left alone."""
+        """Decode an entry. Return None for one that a later version of volgraph wrote; it is left untouched."""
         if len(raw) < _DEBT.size or raw[0] != _VERSION:
             return None
         _, gfid, disk, at, to, length = _DEBT.unpack_from(raw)
@@ -64,7 +68,7 @@ class Debt:
 
 
 async def owe(members: Members, debt: Debt) -> None:
-    """Write a debt down. The caller holds the locks of the names, and has not changed them yet."""
+    """Write a backlog entry. The caller holds the entry locks of the names, and has not changed the names yet."""
     for _ in range(ATTEMPTS_MAX):
         name = f"{debt.gfid.hex()}.{members.unify.seams.new_gfid().hex()}".encode()
         call = members.own_call({"gfid-req": members.unify.seams.new_gfid(), members.keys.debt: debt.encode()})
@@ -79,7 +83,7 @@ async def owe(members: Members, debt: Debt) -> None:
 
 
 async def _folder(members: Members) -> Gfid:
-    """Made if it is not there."""
+    """Return the gfid of the backlog directory, creating the directory if necessary."""
     call = members.own_call({"gfid-req": members.unify.seams.new_gfid()})
     with suppress(FileExistsError):
         return (await members.namespace.mkdir(call, DEBTS, 0o700, 0)).iatt.gfid
@@ -89,31 +93,33 @@ async def _folder(members: Members) -> Gfid:
 async def owe_for(
     members: Members, gfid: Gfid, away: Sequence[Translator], at: Loc = NO_NAME, to: Loc | None = None
 ) -> None:
-    """Write down what each of these children misses."""
+    """Write one backlog entry for each child in `away`."""
     for child in away:
         await owe(members, Debt(gfid, members.disk_of(child), Loc(parent=at.parent, name=at.name), to))
 
 
 async def follow(members: Members, gfid: Gfid, to: Loc) -> None:
-    """Before an object is renamed on one child alone: what is owed for it is owed at the new name, too. Otherwise its
-    debts would be paid at a name where it is no longer found, and it would stay behind as a stray."""
+    """Duplicate an object's backlog entries with `to` as the old location, before it is renamed on one child only.
+
+    Otherwise replay would look for the object under a name that it no longer has, and it would be left as an orphan.
+    """
     try:
         debts = await read_debts(members, await folder_of_debts(members), gfid)
     except OSError as error:
         if error.errno not in ABSENT:
             raise
-        return  # all are paid
+        return  # the backlog is empty
     for debt in debts.values():
         await owe(members, Debt(gfid, debt.disk, to, debt.to))
 
 
 async def folder_of_debts(members: Members) -> Gfid:
-    """FileNotFoundError: there are no debts."""
+    """Return the gfid of the backlog directory. Raise FileNotFoundError if there is no backlog."""
     return (await members.namespace.lookup(members.own_call(), DEBTS)).iatt.gfid
 
 
 async def read_debts(members: Members, folder: Gfid, gfid: Gfid | None = None) -> dict[bytes, Debt]:
-    """By the names of their files. With `gfid`: those about one object."""
+    """Return the backlog entries by file name: all of them, or only those for `gfid`."""
     found: dict[bytes, Debt] = {}
     for entry in await entries_of(members.namespace, members.own_call(), folder):
         if gfid is not None and not entry.name.startswith(gfid.hex().encode()):

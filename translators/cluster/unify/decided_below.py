@@ -1,7 +1,7 @@
-"""A person has decided which of two files stands at a name in a mirror below.
+"""Follow the operator's resolution of a conflict between two files with one name on a mirror child.
 
-The namespace has the file that was saved last. If the other one was chosen, it takes that entry. Otherwise the next
-lookup would undo the decision, and put the file of the namespace back.
+The namespace lists the file that was saved last. If the operator chose the other file, it takes over the entry.
+Otherwise the next lookup would undo the decision and restore the file that the namespace lists.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from .paying import is_at
 
 
 async def follow_decision(members: Members, child: Translator, loc: Loc) -> None:
-    """ENOENT: the namespace or the child has nothing there. EIO: it is not decided."""
+    """Make the namespace entry at `loc` refer to the file that was chosen on `child`.
+
+    Raise ENOENT if the namespace or the child has nothing there, and EIO if the conflict is unresolved.
+    """
     call = members.own_call()
     async with locked(members, (loc,)):
         old, new = [(await node.lookup(call, loc)).iatt for node in (members.namespace, child)]

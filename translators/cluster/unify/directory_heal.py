@@ -1,7 +1,7 @@
-"""Directories are on all children. If a child lacks one, as after its disk was replaced, a lookup makes the directory.
+"""Recreate on lookup the directories that a child lacks, for example after its disk was replaced.
 
-Only directories are made, never files, and only the namespace says which. So nothing comes back that a client has
-removed.
+Every directory exists on all children. Only directories are created, never files, and only those that the namespace
+has. So nothing that a client removed is resurrected.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ from .verdict import ABSENT, differing_type
 
 
 async def compare(members: Members, loc: Loc, entry: Iatt) -> None:
-    """Make sure that all children have this directory, with the namespace's mode and owner.
+    """Make sure that all children have this directory, with the mode and owner that it has in the namespace.
 
-    Once in each generation: a child can miss changes only while it is down. If the heal fails, the next lookup tries
-    again.
+    This runs once per epoch, as a child can miss changes only while it is down. If the heal fails, the next lookup
+    retries.
     """
     state, generation = members.inodes[entry.gfid], members.generation
     if state.compared == generation:
@@ -56,8 +56,11 @@ async def compare(members: Members, loc: Loc, entry: Iatt) -> None:
 
 
 async def explained(members: Members, child: Translator, directory: Gfid, error: OSError) -> OSError:
-    """The error of a child that was to get a name in this directory. A full disk gets a new directory only when it has
-    room again: until then it says ESTALE, which tells a person nothing."""
+    """Return the error to report for a child that failed to create an entry in `directory`.
+
+    A full disk gets a new directory only once it has free space again. Until then it returns ESTALE, which means
+    nothing to a user, so ENOSPC is returned instead.
+    """
     if error.errno not in ABSENT:
         return error
     with suppress(OSError):
@@ -74,7 +77,7 @@ async def _is_full(members: Members, child: Translator) -> bool:
 
 
 def _missing(entry: Iatt, outcomes: Sequence[Outcome[LookedUp]]) -> list[Translator]:
-    """The children that lack the directory. EIO if a child has a file with the directory's gfid."""
+    """Return the children that lack the directory. Raise EIO if a child has a file with the directory's gfid."""
     for outcome in outcomes:
         if outcome.value is not None and not outcome.value.iatt.is_dir:
             raise differing_type(entry, outcome.child.name)
@@ -82,8 +85,10 @@ def _missing(entry: Iatt, outcomes: Sequence[Outcome[LookedUp]]) -> list[Transla
 
 
 def _differing(entry: Iatt, outcomes: Sequence[Outcome[LookedUp]]) -> list[Translator]:
-    """The children where the directory has another mode or owner. None for the root: the administrator of each brick
-    decides on its mode and owner."""
+    """Return the children on which the directory has a different mode or owner.
+
+    The root is exempt: its mode and owner are up to the administrator of each brick.
+    """
     if entry.gfid == ROOT_GFID:
         return []
     return [
@@ -106,8 +111,10 @@ async def _heal(
 
 
 async def heal_missing(members: Members, loc: Loc, entry: Iatt) -> None:
-    """Make a directory on the children that lack it, if the namespace still has the directory at this name. The caller
-    holds the name's lock."""
+    """Create a directory on the children that lack it, if the namespace still has it under this name.
+
+    The caller holds the entry lock.
+    """
     here = Loc(parent=loc.parent, name=loc.name)
     if (await entry_at(members, members.own_call(), here)).iatt.gfid != entry.gfid:
         return

@@ -1,7 +1,7 @@
-"""`volgraph drain` empties a child, and `volgraph balance` evens out how full the children are.
+"""`volgraph drain` empties a child, and `volgraph balance` evens out disk usage across the children.
 
-Both move one file after the other (see relocating.py), while programs work. Cut short, either goes on where it was when
-it is run again.
+Both migrate file by file (see `Relocation`) while clients keep working. After an interruption, either resumes when it
+is run again.
 """
 
 from __future__ import annotations
@@ -50,14 +50,17 @@ from .transaction import read_settled
 from .verdict import ABSENT
 
 AT_ONCE = 4
-"""How many files are on their way at the same time."""
+"""Number of files that migrate concurrently."""
 
 EVEN = 0.05
-"""`balance` ends when no child is fuller than all together by more than this part of its size."""
+"""`balance` stops when no child's usage exceeds the overall usage by more than this fraction of its size."""
 
 
 async def drain(members: Members, scheduler: Scheduler, name: str, report: Report) -> Moved:
-    """Move all files of a child to the others. From now on it gets no new ones, unless the drain is refused at once."""
+    """Migrate all files of a child to the other children.
+
+    The child gets no new files from now on, unless the drain fails before it has moved a file.
+    """
     child = child_named(members, name)
 
     async def targets(file: File) -> Sequence[Translator]:
@@ -76,7 +79,7 @@ async def drain(members: Members, scheduler: Scheduler, name: str, report: Repor
         try:
             await _empty(Moving(members, child, targets, scheduler.placed, report, moved, goes_through=True))
         except OSError:
-            if not (was_draining or moved.files):  # else new files might have no disk to go to
+            if not (was_draining or moved.files):  # otherwise new files might have no disk to go to
                 with suppress(OSError):
                     await set_draining(members, name, False)
             raise
@@ -87,7 +90,7 @@ async def drain(members: Members, scheduler: Scheduler, name: str, report: Repor
 
 
 async def _empty(moving: Moving) -> None:
-    """A failing disk may become read-only at any moment."""
+    """Run the migration, or a `Rescue` if the disk is read-only, which a failing disk can become at any time."""
     members, child = moving.members, moving.source
     if not can_be_rescued(child, members):
         try:
@@ -110,7 +113,7 @@ async def _has_become_read_only(members: Members, child: Translator) -> bool:
 
 
 def _nowhere_to_go(members: Members, child: Translator, file: File) -> OSError:
-    """Why the scheduler has no other child for a file, and what helps."""
+    """Return an error that explains why the scheduler has no other child for a file, and the next step."""
     if members.children_away:
         why = f"{', '.join(map(members.why_away, members.children_away))}: bring it back first"
     elif any(other is not child and other.name not in members.draining for other in members.children):
@@ -124,8 +127,11 @@ def _nowhere_to_go(members: Members, child: Translator, file: File) -> OSError:
 async def balance(
     members: Members, scheduler: Scheduler, report: Report, moved: Moved, fewer_copies: bool = False
 ) -> Moved:
-    """Move files from children that are fuller than all together to emptier ones; and files that the policy would not
-    put where they are, as with `switch`, to where it would. No file gets `fewer_copies`, unless a person says so."""
+    """Migrate files from children with above-average usage to emptier ones.
+
+    Files that the policy would not place on their current child, as with `switch`, also move to where it would place
+    them. No file moves to a child that keeps fewer replicas, unless `fewer_copies` is true.
+    """
 
     def placed(child: Translator) -> None:
         scheduler.placed(child)
@@ -148,13 +154,13 @@ async def balance(
 
 @define
 class Balancing:
-    """Where the files of one child may go when a volume is balanced."""
+    """Chooses the migration targets for the files of one child during a balance."""
 
     scheduler: Scheduler
     source: Translator
     fewer_copies: bool
     stay: set[Gfid] = field(factory=set)
-    """Files that would have fewer copies where they should go."""
+    """Misplaced files that stay, because they would have fewer replicas on the children where they belong."""
 
     async def targets(self, file: File) -> Sequence[Translator]:
         order: Sequence[Translator] = await self.scheduler.order(file.loc)
@@ -171,7 +177,7 @@ class Balancing:
 
 
 async def _emptier(scheduler: Scheduler, source: Translator, order: Sequence[Translator]) -> Sequence[Translator]:
-    """Those of the children to which a file goes from a fuller one."""
+    """Return the children in `order` with below-average usage, if `source` is more than `EVEN` above average."""
     rooms = await scheduler.rooms(order)
     total = sum(room.total for room in rooms.values())
     full = 1 - sum(room.free for room in rooms.values()) / max(total, 1)
@@ -181,14 +187,14 @@ async def _emptier(scheduler: Scheduler, source: Translator, order: Sequence[Tra
 
 
 async def undo_drain(members: Members, name: str) -> None:
-    """The child gets new files again."""
+    """Let the child receive new files again."""
     child_named(members, name)
     await look_at_disks(members)
     await set_draining(members, name, False)
 
 
 def child_named(members: Members, name: str) -> Translator:
-    """EINVAL."""
+    """Return the child with this name, or raise EINVAL."""
     found = next((child for child in members.children if child.name == name), None)
     if found is None:
         names = ", ".join(child.name for child in members.children)
@@ -197,7 +203,7 @@ def child_named(members: Members, name: str) -> Translator:
 
 
 async def _begin(members: Members, *sources: Translator) -> None:
-    """Settle what earlier movers and absences have left."""
+    """Verify the members, replay the backlog and remove what earlier migrations left in the staging directories."""
     await look_at_disks(members)
     members.require_present_state(members.namespace, *sources)
     await pay(members)
@@ -206,37 +212,39 @@ async def _begin(members: Members, *sources: Translator) -> None:
 
 @define
 class Moving:
-    """Moves files away from one child."""
+    """Migrates files off one child."""
 
     members: Members
     source: Translator
     targets: Callable[[File], Awaitable[Sequence[Translator]]]
-    """Where a file may go, the best child first. None: it stays."""
+    """Returns the candidate children for a file, best first. With no candidates the file stays."""
     placed: Callable[[Translator], object]
-    """Told of each child that has got a file."""
+    """Called with the target child of each migrated file."""
     report: Report
     moved: Moved = field(factory=Moved)
     goes_through: bool = False
-    """Even if nothing is found to move: a program may just be making a file there."""
+    """Run the migration passes even if the first scan finds nothing: a client may be creating a file right now."""
     at_once: int = AT_ONCE
-    """`balance` decides about each file after the one before has moved."""
+    """Number of concurrent migrations. `balance` uses 1, as each decision depends on the previous move."""
     _linked: dict[Gfid, list[File]] = field(factory=dict)
-    """Files with several names, until all of these are met."""
+    """Hard-linked files for which not all names have been seen yet."""
     _ended: OSError | None = None
-    """Why no more files can be moved."""
+    """The error that ended the migration."""
     _listed: dict[Gfid, int | None] = field(factory=dict)
-    """When the names of each directory had last changed before it was listed; None: it is gone."""
+    """The mtime of each directory just before it was listed; None if the directory is gone."""
 
     async def run(self) -> None:
-        if await self._measure():  # heal puts right what it can
+        if await self._measure():  # found inconsistencies: let a heal repair what it can
             await LookingOver(self.members).run()
             self.moved.left += await self._measure()
         if self.goes_through or self.moved.total > self.moved.files:
             await self._go_through()
 
     async def _go_through(self) -> None:
-        """Move what is there, until nothing is found twice in a row, and no directory has changed since it was listed:
-        a program may rename a file past the walk."""
+        """Migrate files until two consecutive passes find nothing and no directory has changed since it was listed.
+
+        One pass is not enough: a client may rename a file into a directory that the walk has already visited.
+        """
         before, was_quiet, is_lost = len(self.moved.left), self.moved.total == self.moved.files, False
         for _ in range(ROUNDS):
             del self.moved.left[before:]
@@ -245,7 +253,7 @@ class Moving:
                 odd = await self._move_all(mover)
             is_lost, stays = not mover.holds, {each.why for each in self.moved.left[before:]}
             is_quiet = not (is_lost or stays or self.moved.files > files) and await self._is_as_listed()
-            if is_quiet and was_quiet:  # a person may have put something on the disk meanwhile
+            if is_quiet and was_quiet:  # report `odd`: files may have been added out of band meanwhile
                 told = {each.path for each in self.moved.left}
                 self.moved.left += [each for each in odd if each.path not in told]
                 return
@@ -258,7 +266,7 @@ class Moving:
             self.moved.left.append(Left(b"/", "programs keep changing names: type the command again"))
 
     async def _measure(self) -> list[Left]:
-        """Count what is to be moved. Returns what a heal has to look at first."""
+        """Count the files and bytes to migrate. Return the entries that need a heal first."""
         odd, self.moved.total, self.moved.total_bytes = list[Left](), self.moved.files, self.moved.bytes
         async with aclosing(self._files()) as files:
             async for file in files:
@@ -271,7 +279,7 @@ class Moving:
         return odd
 
     async def _move_all(self, mover: Alone) -> list[Left]:
-        """Ends early if the lock of the child is lost on the way. Returns what a heal has to look at."""
+        """Run one pass, and return the entries that need a heal. Stop early if the lock on the child is lost."""
         self._linked.clear()
         room, odd = anyio.Semaphore(self.at_once), list[Left]()
         async with anyio.create_task_group() as group, aclosing(self._files()) as files:
@@ -282,9 +290,9 @@ class Moving:
                     if isinstance(file, Left):
                         odd.append(file)
                     elif names := self._all_names(file):
-                        await room.acquire()  # before it is decided where the file goes
+                        await room.acquire()  # acquire a slot before the target is chosen
                         group.start_soon(self._move, mover, names, room)
-            except OSError as error:  # else it would come in a group of errors
+            except OSError as error:  # otherwise the task group would wrap it in an exception group
                 self._ended = self._ended or error
         if self._ended is not None:
             raise self._ended
@@ -293,7 +301,7 @@ class Moving:
         return odd
 
     async def _is_as_listed(self) -> bool:
-        """Has no name come to a directory of the child since the last walk listed it?"""
+        """Return whether every directory of the child is unmodified since the last walk listed it."""
         for gfid, changed in self._listed.items():
             if await self._last_change(gfid) != changed:
                 return False
@@ -308,7 +316,7 @@ class Moving:
             return None
 
     def _all_names(self, file: File) -> list[File]:
-        """The names of a file, once all of them are met."""
+        """Return all names of a file once the last of them has been seen, and an empty list until then."""
         if file.links == 1:
             return [file]
         names = self._linked.setdefault(file.gfid, [])
@@ -324,14 +332,14 @@ class Moving:
         except OSError as error:
             if State.UP is not self.members.namespace.state or self.source not in self.members.children_up:
                 self._ended = self._ended or error
-            elif mover.holds:  # else it is tried again
+            elif mover.holds:  # otherwise the next pass retries it
                 self.moved.left.append(Left(file.path, error.strerror or str(error)))
         finally:
             room.release()
         self.report(self.moved)
 
     async def _move_to_first(self, mover: Alone, names: Sequence[File]) -> None:
-        """Move a file to the first child that takes it."""
+        """Migrate a file to the first candidate that accepts it."""
         refusal: OSError | None = None
         targets = await self.targets(names[0])
         if targets and await have_copies_in_conflict(self.source, names[0].gfid):
@@ -358,7 +366,7 @@ class Moving:
         self.report(self.moved)
 
     async def _files(self) -> AsyncGenerator[File | Left, None]:
-        """What the child has. `Left`: something that the namespace knows otherwise."""
+        """Yield the child's files, and a `Left` for each entry that disagrees with the namespace."""
         members, call, todo = self.members, self.members.own_call(), [(ROOT_GFID, b"/")]
         self._listed.clear()
         while todo:
@@ -369,7 +377,7 @@ class Moving:
             except OSError as error:
                 if error.errno not in ABSENT:
                     raise
-                continue  # a program has removed it
+                continue  # a client has removed it
             for entry in entries:
                 loc, path = Loc(parent=directory, name=entry.name), above.rstrip(b"/") + b"/" + entry.name
                 if loc == STAGING:
@@ -385,7 +393,7 @@ class Moving:
                         yield Left(path, why)
                     elif held is None or not await is_at(members, members.namespace, held.gfid, Loc(held.gfid)):
                         yield Left(path, "only this disk has it: heal --adopt enters it")
-                    elif held.is_dir:  # a full disk has not moved it yet
+                    elif held.is_dir:  # a full disk has not applied the rename yet
                         todo.append((held.gfid, path))
                     else:
                         yield Left(path, "the volume has it under another name: heal tells")
@@ -399,7 +407,7 @@ class Moving:
                     yield File(loc, path, known.iatt.gfid, held.size, known.iatt.nlink)
 
     async def _on_source(self, entry: Entry, loc: Loc) -> Iatt | None:
-        """A mirror lists a file that is being written without attributes."""
+        """Return an entry's attributes, with a lookup if needed: a mirror omits them while a file is written."""
         if entry.iatt is None:
             with suppress(OSError):
                 return (await self.source.lookup(self.members.own_call(), loc)).iatt
@@ -409,6 +417,6 @@ class Moving:
         try:
             return await read_settled(self.members, lambda: entry_at(self.members, self.members.own_call(), loc))
         except OSError as error:
-            if error.errno in ABSENT or error.errno == errno.ENODATA:  # the namespace's own lost+found
+            if error.errno in ABSENT or error.errno == errno.ENODATA:  # ENODATA: the namespace's own lost+found
                 return None
             raise

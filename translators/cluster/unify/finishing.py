@@ -1,14 +1,14 @@
-"""A change of names that was left in the middle is completed or undone: a step has failed, or the client has died.
+"""Complete or roll back an entry operation that was interrupted by a failed step or a client crash.
 
-The caller holds the entry locks of the names. The names on storage decide:
+The caller holds the entry locks. The stored state decides the outcome:
 
-- a name that was made, linked or removed: if the holder has the name, the name stays; otherwise the namespace drops it;
-- a move: if the namespace has moved the name, storage follows; otherwise nothing has happened;
-- a move of the bytes to another disk: the label says which copy counts, and the other one goes.
+- Create, link or unlink: if the holder has the name, the name stays. Otherwise it is removed from the namespace.
+- Rename: if the namespace has applied it, the children follow. Otherwise nothing has happened.
+- Migration: the label says which copy is authoritative, and the other copy is removed.
 
-A disk that is full, or whose files are being rescued, follows a move later (see debts.py).
+A disk that is full, or whose files are being rescued, applies a rename later, from the backlog.
 
-So no name and no contents are lost, except those that the change was to remove.
+So no name and no data are lost, except those that the operation was meant to remove.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from .verdict import ABSENT, NO_ROOM, only_holder, require_sure
 
 
 async def finish(members: Members, gfid: Gfid, intent: Intent) -> None:
-    """Complete or undo a change, and remove its intent. If this raises, the intent stays."""
+    """Complete or roll back an operation, and remove its intent. If this raises, the intent stays."""
     if intent.disks:
         await _keep_one_copy(members, gfid, intent)
     elif intent.is_move:
@@ -40,7 +40,7 @@ async def finish(members: Members, gfid: Gfid, intent: Intent) -> None:
 
 
 async def undo_move(members: Members, gfid: Gfid, intent: Intent) -> None:
-    """Undo a move that failed on some children. Only for a move that replaced nothing."""
+    """Roll back a rename that failed on some children. Valid only if the rename replaced nothing."""
     await _move_on_storage(members, gfid, intent.loc, intent.old_loc, NULL_GFID)
     if await _gfid_at(members, members.namespace, intent.loc) == gfid:
         await members.namespace.rename(members.own_call(), intent.loc, intent.old_loc)
@@ -48,7 +48,7 @@ async def undo_move(members: Members, gfid: Gfid, intent: Intent) -> None:
 
 
 async def _keep_one_copy(members: Members, gfid: Gfid, intent: Intent) -> None:
-    """Remove the copy that does not count. Where one of the two disks is away, that is written down as a debt."""
+    """Remove the copy that the label does not name. If either disk is offline, add a backlog entry instead."""
     label, call = await label_of(members, gfid), members.own_call()
     kept, useless = intent.disks if label is None or label.disk != intent.disks[1] else reversed(intent.disks)
     holder, child = members.child_with(kept), members.child_with(useless)
@@ -56,14 +56,14 @@ async def _keep_one_copy(members: Members, gfid: Gfid, intent: Intent) -> None:
     if holder is None or child is None or holder not in up or child not in up:
         await owe(members, Debt(gfid, useless, Loc(parent=intent.parent, name=intent.name)))
     elif await is_at(members, child, gfid, intent.loc):
-        if not await is_at(members, holder, gfid, Loc(gfid)):  # a loss of power has taken it
+        if not await is_at(members, holder, gfid, Loc(gfid)):  # the labelled copy was lost in a power failure
             await set_label(members, gfid, child, (await child.lookup(call, Loc(gfid))).iatt)
             return
         await drop_old_copy(members, child, gfid, intent.loc)
 
 
 async def _is_on_storage(members: Members, gfid: Gfid, loc: Loc) -> bool:
-    """Whether a child has this object at this name."""
+    """Return whether a child has this object under this name."""
     outcomes = await members.ask_children(Translator.lookup, members.own_call(), loc)
     if members.readers:
         outcomes = [each for each in outcomes if each.child not in members.readers]
@@ -72,7 +72,7 @@ async def _is_on_storage(members: Members, gfid: Gfid, loc: Loc) -> bool:
 
 
 async def _move_on_storage(members: Members, gfid: Gfid, source: Loc, target: Loc, replaced: Gfid) -> None:
-    """Move the object on every child that has it at `source`. The other children remove the object that it replaces."""
+    """Rename the object on every child that has it at `source`. The other children remove the replaced object."""
     call = members.own_call()
     at_source = await members.ask_children(Translator.lookup, call, source)
     at_target = await members.ask_children(Translator.lookup, call, target)
@@ -96,7 +96,7 @@ async def _move_on_storage(members: Members, gfid: Gfid, source: Loc, target: Lo
 
 
 async def _gfid_at(members: Members, node: Translator, loc: Loc) -> Gfid:
-    """The object at a name of this node; null if the name is free."""
+    """Return the gfid at `loc` on this node, or the null gfid if the name is free."""
     try:
         return (await node.lookup(members.own_call(), loc)).iatt.gfid
     except OSError as error:

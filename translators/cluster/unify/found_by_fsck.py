@@ -1,6 +1,9 @@
-"""What fsck has put into the `lost+found` of a disk. Such an object has lost its name there, but not its gfid. The
-namespace still knows the name, so a heal moves it back. Until then the files in such a directory can be read, and a
-drain that missed them would call the disk empty."""
+"""Find objects that fsck has moved to the `lost+found` of a disk.
+
+Such an object has lost its name on the disk, but not its gfid. The namespace still has the name, so a heal moves the
+object back. Until then the files in such a directory remain readable, and a drain that overlooked them would report the
+disk as empty.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +27,10 @@ async def why_unreadable(members: Members, child: Translator, loc: Loc) -> str:
 
 
 async def found_by_fsck(members: Members, child: Translator) -> list[tuple[Loc, Iatt]]:
-    """Those objects that the volume has. Nothing if this user may not look there."""
+    """Return the objects in the child's `lost+found` that belong to the volume; none if access is denied."""
     found, call = list[tuple[Loc, Iatt]](), members.own_call()
-    # The folder is listed by its gfid. A full disk would fail to store one, and then to list its root.
+    # Listing the directory needs a gfid. Do not assign one on a full disk: storing it would fail, and so would later
+    # listings of the root.
     has_room = (await child.statfs(call, ROOT_LOC)).room
     asking = Call(pid=call.pid, xdata={"gfid-req": members.unify.seams.new_gfid()} if has_room else None)
     (there,) = await fan_out((child,), Translator.lookup, asking, LOST_AND_FOUND)
@@ -34,7 +38,7 @@ async def found_by_fsck(members: Members, child: Translator) -> list[tuple[Loc, 
         return found
     with suppress(NotADirectoryError, PermissionError):
         folder = there.reply.iatt.gfid
-        if not await is_at(members, members.namespace, folder, Loc(folder)):  # else it is compared like any other
+        if not await is_at(members, members.namespace, folder, Loc(folder)):  # otherwise it is an ordinary directory
             for entry in await entries_of(child, call, folder, True):
                 if (iatt := entry.iatt) and await is_at(members, members.namespace, iatt.gfid, Loc(iatt.gfid)):
                     found.append((Loc(parent=folder, name=entry.name), iatt))

@@ -1,4 +1,4 @@
-"""What stands at a path, told at once, where the namespace and the holder of a file can tell it."""
+"""Synchronous path resolution, for members that support it."""
 
 from __future__ import annotations
 
@@ -10,8 +10,11 @@ from .verdict import merged
 
 
 def glance(members: Members, call: Call, loc: Loc, path: bytes) -> Iatt | None:
-    """See `Translator.glance`. A lookup has to come first if a change of the object's names was left in the middle, or
-    if the children have not been compared since one of them came up."""
+    """Implement `Translator.glance`.
+
+    Return None, which forces a lookup, if the object may have an intent, or if it is a directory that has not been
+    compared across the children since one of them came up. The comparison is not required while a child is offline.
+    """
     if not (members.knows_its_disks and members.is_alone):
         return None
     entry = members.namespace.glance(call, loc, path)

@@ -1,4 +1,4 @@
-"""What stands in the roots of the namespace and the children, and callers do not see."""
+"""Entries in the roots of the namespace and the children that are hidden from callers."""
 
 from __future__ import annotations
 
@@ -8,17 +8,16 @@ import os
 from volgraph.graph import ROOT_GFID, Call, Entries, Fd, Loc, Translator, fail
 
 DEBTS = Loc(parent=ROOT_GFID, name=b".volgraph-debts")
-"""The folder of debts (see debts.py). Is there only while there are some."""
+"""The backlog directory. It exists only while the backlog has entries."""
 JOURNAL = Loc(parent=ROOT_GFID, name=b".volgraph-journal")
-"""The file of a program that has the disks to itself (see journal.py). Is there only while such a program is at work,
-or after it was killed."""
+"""The intent journal of a process with exclusive access. It exists only while that process runs, or after a crash."""
 
 HIDDEN = frozenset((DEBTS.name, JOURNAL.name))
 STAGING = Loc(parent=ROOT_GFID, name=b".volgraph-moving")
-"""The folder of a child with files that are not complete yet (see copying.py)."""
+"""The staging directory on a child, for copies that are not complete yet."""
 RESERVED = HIDDEN | {STAGING.name}
 LOST_AND_FOUND = Loc(parent=ROOT_GFID, name=b"lost+found")
-"""It belongs to the file system of a disk. That of the namespace has no gfid, and is hidden."""
+"""Belongs to the local file system of a disk. The one in the namespace has no gfid, and is hidden."""
 
 
 def is_hidden(loc: Loc) -> bool:
@@ -26,14 +25,19 @@ def is_hidden(loc: Loc) -> bool:
 
 
 def refuse_reserved(call: Call, new: Loc) -> None:
-    """EPERM: what a program made at this name would be hidden or removed. Translators (pid below zero) may."""
+    """Raise EPERM if an application creates a reserved name, as the object would be hidden or removed.
+
+    Calls from translators (negative pid) are allowed.
+    """
     if new.name in RESERVED and new.parent == ROOT_GFID and call.pid >= 0:
         raise fail(errno.EPERM, f"{os.fsdecode(new.name)}: a cluster/unify needs this name itself; choose another one")
 
 
 async def listed(namespace: Translator, attributes: bool, call: Call, fd: Fd, size: int, offset: int) -> Entries:
-    """A part of a listing of the namespace, without what is hidden. A part without entries would end the listing: then
-    the next part is read."""
+    """Return one page of a namespace listing, without hidden entries.
+
+    An empty page would end the listing, so if all entries are filtered out, the next page is returned.
+    """
     page = await (namespace.readdirp if attributes else namespace.readdir)(call, fd, size, offset)
     if fd.gfid == ROOT_GFID:
         entries = [entry for entry in page.entries if not await _is_left_out(namespace, entry.name)]

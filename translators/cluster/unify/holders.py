@@ -1,8 +1,8 @@
-"""Which child holds a file.
+"""Find the child that holds a file.
 
-Every file has an entry in the namespace: an empty stand-in of the same type, under the same name and gfid. The entry
-decides that the name exists, and has the file's mode and owner. The holder is the one child that has the file itself:
-contents, size, times, xattrs and locks. A directory has no holder: the namespace answers for it.
+Every file has a namespace entry: an empty placeholder with the same type, name and gfid. The entry determines that the
+name exists, and has the file's mode and owner. The holder is the one child that has the file itself: data, size, times,
+xattrs and locks. A directory has no holder; the namespace serves it.
 """
 
 from __future__ import annotations
@@ -26,32 +26,35 @@ from .transaction import read_settled
 from .verdict import merged, of_same_type, only_holder
 
 LOOKS_MAX = 3
-"""How often the children are asked for a file that no child has, before the file counts as lost."""
+"""Number of searches for a file that no child has, before it is considered lost."""
 
 
 @define
 class Found:
-    """An object of the volume."""
+    """The result of looking up an object."""
 
     entry: LookedUp
-    """The namespace's answer."""
+    """The namespace's reply."""
     holder: Translator | None = None
     """None for a directory, and for a file that no child has."""
     held: LookedUp | None = None
-    """The holder's answer."""
+    """The holder's reply."""
     named: bool = False
     """Whether the holder has the file under the name of the lookup."""
     trouble: OSError | None = None
-    """Why a file has no holder: its child is down, no child has it, or two have it."""
+    """Why a file has no holder: its child is offline, no child has it, or two children have it."""
     is_lost: bool = False
-    """Every child is sure to lack the file."""
+    """True if every child certainly lacks the file."""
     twins: Sequence[Translator] = ()
-    """The children that have a copy of the file, if none of these counts."""
+    """The children that have a copy of the file, if none of the copies is authoritative."""
     replaced_on: Translator | None = None
-    """The holder, or the child that the label names, if it has another object at the name (see saved_anew.py)."""
+    """The holder, or the child named by the label, if it has a different object under this name.
+
+    See `is_saved_anew`.
+    """
 
     label: Label | None = None
-    """Of a file: what the namespace says of its disk and its length."""
+    """The label from a file's namespace entry."""
 
     @property
     def gfid(self) -> Gfid:
@@ -59,7 +62,7 @@ class Found:
 
     @property
     def is_away(self) -> bool:
-        """Whether the file is on a child that is away."""
+        """Whether the file is on an offline child."""
         return self.trouble is not None and self.trouble.errno == errno.ENOTCONN
 
     @property
@@ -71,12 +74,14 @@ class Found:
         return self.entry.iatt if self.held is None else merged(self.entry.iatt, self.held.iatt)
 
 
-# --- the node that answers for an object -------------------------------------------------------------------------
+# --- the node that serves an object -----------------------------------------------------------------------------------
 
 
 async def place_of(members: Members, call: Call, loc: Loc) -> tuple[Translator, Gfid]:
-    """The holder of a file or the namespace for a directory, and the gfid. ENOENT, ESTALE; EIO if no child has the
-    file, or two have it."""
+    """Return the node that serves an object (a file's holder, or the namespace for a directory) and its gfid.
+
+    Raise ENOENT or ESTALE if the object does not exist, and EIO if no child has the file or two have it.
+    """
     place = members.known_place(loc.gfid)
     if place is not None:
         return place, loc.gfid
@@ -87,7 +92,7 @@ async def place_of(members: Members, call: Call, loc: Loc) -> tuple[Translator, 
 
 
 async def found_at(members: Members, call: Call, loc: Loc) -> Found:
-    """What stands at a loc, after all changes that were left in the middle are settled. ENOENT, ESTALE."""
+    """Look up `loc`, first recovering any interrupted operation on the object. Raise ENOENT or ESTALE if absent."""
     await look_at_disks(members)
     plain, loc = call.with_xdata(None), loc if loc.gfid == NULL_GFID else Loc(loc.gfid)
     try:
@@ -98,11 +103,11 @@ async def found_at(members: Members, call: Call, loc: Loc) -> Found:
         raise fail(errno.ESTALE, loc.gfid.text) from error
 
 
-# --- looking an object up. All of these raise `Unsettled` if the object has an intent ----------------------------
+# --- lookups; each raises `Unsettled` if the object has an intent -----------------------------------------------------
 
 
 async def entry_at(members: Members, call: Call, loc: Loc) -> LookedUp:
-    """The namespace's answer alone."""
+    """Look up `loc` in the namespace only."""
     if is_hidden(loc):
         raise fail(errno.ENOENT, loc.name)
     asked = {**(for_one_node(call).xdata or {}), members.keys.intent: 0, members.keys.label: 0}
@@ -114,7 +119,7 @@ async def entry_at(members: Members, call: Call, loc: Loc) -> LookedUp:
 
 
 async def object_at(members: Members, call: Call, loc: Loc) -> Found:
-    """The namespace's answer, and for a file also the holder's."""
+    """Look up `loc` in the namespace and, for a file, on its holder."""
     if (place := members.settled_place(loc.gfid)) is not None:
         found = await _as_remembered(place, members, for_one_node(call), loc)
         if found is not None:
@@ -130,8 +135,10 @@ async def object_at(members: Members, call: Call, loc: Loc) -> Found:
 
 
 async def _as_remembered(place: Translator, members: Members, call: Call, loc: Loc) -> Found | None:
-    """The same for a settled object: no node need be asked for an intent or a label. None if the object does not stand
-    there any more."""
+    """Fast path of `object_at` for an object with a cached location and no intent: request no intent or label.
+
+    Return None if the object is no longer there.
+    """
     entry = await members.namespace.lookup(call, loc)
     if entry.iatt.gfid != loc.gfid:
         return None
@@ -146,7 +153,10 @@ async def _as_remembered(place: Translator, members: Members, call: Call, loc: L
 
 
 async def object_or_none(members: Members, call: Call, loc: Loc) -> Found | None:
-    """The same; None if the name is free. An impossible name is an error here, before the first step of a change."""
+    """Like `object_at`, but return None if the name is free.
+
+    An invalid name raises here, before the first step of an operation.
+    """
     try:
         return await object_at(members, call, loc)
     except FileNotFoundError:
@@ -154,10 +164,9 @@ async def object_or_none(members: Members, call: Call, loc: Loc) -> Found | None
 
 
 async def find(members: Members, call: Call, loc: Loc) -> Found:
-    """The same for work without locks.
+    """Like `object_at`, for callers that hold no locks.
 
-    Another client may be removing the file just now. So the namespace and the children are asked again before the file
-    counts as lost.
+    Another client may be removing the file concurrently, so the lookup is retried before the file is considered lost.
     """
     for _ in range(LOOKS_MAX):
         found = await object_at(members, call, loc)
@@ -167,12 +176,14 @@ async def find(members: Members, call: Call, loc: Loc) -> Found:
 
 
 def iatt_for(call: Call, found: Found) -> Iatt:
-    """The attributes that a caller gets. If the holder cannot tell them, the namespace and the label do: so the name
-    can be listed, moved and removed.
+    """Return the attributes to report to the caller.
 
-    An afr above gets the error, as it may have another copy. So does a caller who asks for a file that is away and has
-    no label: a wrong size of 0 would tell programs that the file is empty. A name that is in conflict on a mirror is
-    EIO, as it is there.
+    If the holder cannot supply them, they come from the namespace and the label, so that the name can still be listed,
+    renamed and removed. The error is raised instead in these cases:
+
+    - The caller is an afr above, which may have another replica.
+    - The file is offline and has no label: a size of 0 would make applications take it for empty.
+    - The name is in conflict on a mirror. That is EIO here, as it is on the mirror.
     """
     if found.trouble is None:
         return found.iatt
@@ -188,16 +199,18 @@ def asks_for_truth(call: Call) -> bool:
 
 
 def holders_at(found: Found) -> Sequence[Translator]:
-    """The children that have a file under the name of the lookup: one, or none if the file is lost or away, or if its
-    bytes are still under an older name. EIO: that is not known."""
+    """Return the children that have the file under the looked-up name. Raise EIO if that is unknown.
+
+    That is the holder, or else `found.twins`. It is empty if the file is lost or offline, or if the holder still has it
+    under an old name.
+    """
     if found.trouble is not None and not (found.is_lost or found.is_away or found.twins):
         raise found.trouble
     return (found.holder,) if found.holder is not None and found.named else found.twins
 
 
 async def owe_file(members: Members, found: Found, at: Loc, to: Loc | None = None) -> None:
-    """Before the name of a file changes: write down what its holder misses, if it is away or has the file under an
-    older name."""
+    """Before a file's name changes, add a backlog entry if its holder is offline or has it under an old name."""
     if found.is_dir or (found.holder is not None and found.named) or found.is_lost or found.twins:
         return
     if found.holder is not None:
@@ -215,8 +228,10 @@ def lost(members: Members, gfid: Gfid) -> OSError:
 
 
 async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp) -> Found:
-    """Ask the known holder by name; then all children by name; then all children by gfid. Nothing that is wrong on a
-    child hides the name: it is the `trouble` of what is returned."""
+    """Search for a file: on the expected holder first, then on all children by name, then on all by gfid.
+
+    A problem on a child never hides the name. It is returned in `Found.trouble`.
+    """
     known, label = members.known_place(entry.iatt.gfid), Label.of(members, entry)
     if known is None and label is not None:
         known = members.child_with(label.disk)
@@ -224,20 +239,20 @@ async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp)
             why = f"{members.name}: the file is on {known.name}, and {members.why_away(known)}"
             return Found(entry, trouble=fail(errno.ENOTCONN, why), label=label)
     attempts: list[tuple[Callable[..., Awaitable[list[Outcome[LookedUp]]]], Loc]] = [(members.ask_children, loc)]
-    if known is not None:  # another child may have an unfinished copy
+    if known is not None:  # ask it first: another child may have an incomplete copy
         places = (loc, Loc(entry.iatt.gfid)) if loc.named else (loc,)
         attempts[:0] = [(partial(fan_out, (known,)), place) for place in places]
     if loc.named:
         attempts.append((members.ask_children, Loc(entry.iatt.gfid)))
     gfid = entry.iatt.gfid
     trouble: OSError | None = None
-    others = set[Translator]()  # the children that have another object at the name of a regular file
+    others = set[Translator]()  # children that have a different object under the name of a regular file
     for ask, asked in attempts:
         outcomes = await ask(Translator.lookup, call, asked)
         if asked.named and entry.iatt.is_file:
             others.update(each.child for each in outcomes if _is_another(gfid, each))
         for each in outcomes:
-            if each.child is known and isinstance(each.error, CopiesDiffer):  # by its gfid it would be one of two
+            if each.child is known and isinstance(each.error, CopiesDiffer):  # a gfid lookup would pick one side
                 return Found(entry, trouble=each.error, label=label)
         try:
             holder = only_holder(gfid, outcomes)

@@ -1,10 +1,11 @@
-"""A change of names takes several steps on several nodes. The intent says which names the change is about.
+"""Intents: write-ahead records for entry operations, which take several steps on several members.
 
-The intent is an xattr of the object in the namespace, written before the first step and removed after the last one. If
-the client dies between two steps, the intent stays, and tells the next client to complete or undo the change (see
-finishing.py). So neither half a file nor a lost one is left, and no removed file comes back.
+An intent lists the names that an operation affects. It is an xattr on the object's namespace entry, written before the
+first step and removed after the last. If the client crashes in between, the intent remains, and the next client
+completes or rolls back the operation (see `finish`). So no file is left half-created or lost, and no removed file is
+resurrected.
 
-A program that has the disks to itself writes its intents into one file in place of the objects (see journal.py).
+A process with exclusive access writes its intents to a single file instead (see `Journal`).
 """
 
 from __future__ import annotations
@@ -22,21 +23,21 @@ from .verdict import ABSENT
 
 _HEADER = struct.Struct(">B16s16s16sB")
 _NAMES, _BYTES = 1, 2
-"""What the intent is about. The first release knows only names."""
+"""The kinds of intent: entry operation and migration. The first release understands only `_NAMES`."""
 
 
 @define
 class Intent:
-    """A name that is made, linked or removed. With `old_name`, a move: the name to which an object moves."""
+    """A name that is being created, linked or removed. With `old_name`, the destination of a rename."""
 
     parent: Gfid
     name: bytes
     old_parent: Gfid = NULL_GFID
     old_name: bytes = b""
     replaced: Gfid = NULL_GFID
-    """Of a move: the object that stood at the new name."""
+    """For a rename: the object that had the new name before."""
     disks: tuple[str, ...] = ()
-    """The name stays, and the bytes move: the ids of the old and the new disk."""
+    """For a migration, which keeps the name: the ids of the source and target disks."""
 
     @classmethod
     def of(cls, loc: Loc) -> Intent:
@@ -60,11 +61,11 @@ class Intent:
 
     @property
     def locs(self) -> tuple[Loc, ...]:
-        """The names that the change is about."""
+        """The names that the operation affects."""
         return (self.loc, self.old_loc) if self.is_move else (self.loc,)
 
     def encode(self) -> bytes:
-        """ENAMETOOLONG, as from every brick."""
+        """Serialize the intent. Raise ENAMETOOLONG for a name that no brick would accept."""
         if max(len(self.name), len(self.old_name)) > NAME_BYTES_MAX:
             raise fail(errno.ENAMETOOLONG, self.name)
         if self.disks:
@@ -75,7 +76,7 @@ class Intent:
 
     @classmethod
     def decode(cls, raw: bytes) -> Intent:
-        """EIO if these bytes are no intent: the namespace is damaged, or a later version has written them."""
+        """Parse an intent. Raise EIO if it is invalid: corrupt, or written by a later version."""
         raw = bytes(raw)
         if len(raw) < _HEADER.size:
             raise _damaged()
@@ -89,7 +90,7 @@ class Intent:
 
 
 def intent_to_make(loc: Loc) -> bytes:
-    """`Intent.of(loc).encode()` in one step: each new file needs it."""
+    """Return `Intent.of(loc).encode()`, but faster: every create needs it."""
     if len(loc.name) > NAME_BYTES_MAX:
         raise fail(errno.ENAMETOOLONG, loc.name)
     return _HEADER.pack(_NAMES, loc.parent, NULL_GFID, NULL_GFID, len(loc.name)) + loc.name
@@ -100,7 +101,7 @@ def _damaged() -> OSError:
 
 
 class Unsettled(Exception):
-    """The object has an intent: a change of its names is under way, or was left in the middle."""
+    """The object has an intent: an operation on it is in progress or was interrupted."""
 
     def __init__(self, gfid: Gfid, intent: Intent) -> None:
         super().__init__(gfid.text)
@@ -109,11 +110,11 @@ class Unsettled(Exception):
 
 
 async def declare(members: Members, gfid: Gfid, intent: Intent) -> None:
-    """Write an intent on an object, or into the journal. Raise `Unsettled` if the object has one already."""
+    """Write an intent to the namespace entry or the journal. Raise `Unsettled` if the object already has one."""
     raw, state = intent.encode(), members.inodes[gfid]
     if (known := members.journal.under_way.get(gfid)) is not None:
         raise Unsettled(gfid, Intent.decode(known))
-    # While a file moves to another disk, each call on it looks for the intent on the object.
+    # A migration intent is never journaled: calls on a migrating file look for it on the namespace entry.
     for_journal = members.is_alone and not state.has_intent and not intent.disks
     state.has_intent = True
     if for_journal and await members.journal.add(gfid, raw):
@@ -125,8 +126,10 @@ async def declare(members: Members, gfid: Gfid, intent: Intent) -> None:
 
 
 async def withdraw(members: Members, gfid: Gfid) -> None:
-    """Remove the intent of a change that is complete. Where that fails, the next client that meets the intent finds
-    nothing left to do and removes it."""
+    """Remove the intent of a completed operation.
+
+    A failure is ignored: the next client that sees the intent finds nothing left to do, and removes it.
+    """
     if gfid in members.journal.under_way:
         await members.journal.remove(gfid)
     else:
@@ -138,7 +141,7 @@ async def withdraw(members: Members, gfid: Gfid) -> None:
 
 
 async def intent_on(members: Members, gfid: Gfid) -> Intent | None:
-    """The intent on an object; None if there is no intent, or no such object."""
+    """Return an object's intent, or None if it has none or does not exist."""
     try:
         entry = await members.namespace.lookup(members.own_call({members.keys.intent: 0}), Loc(gfid))
     except OSError as error:
@@ -150,7 +153,7 @@ async def intent_on(members: Members, gfid: Gfid) -> Intent | None:
 
 
 async def hand_over(members: Members) -> None:
-    """Write the intents that a program has left in its journal onto their objects, where every client meets them."""
+    """Move the intents in an earlier process's journal to their namespace entries, where all clients see them."""
     left = await members.journal.left()
     if left is None:
         return
@@ -160,7 +163,7 @@ async def hand_over(members: Members) -> None:
                 values = {members.keys.intent: raw}
                 await members.namespace.setxattr(members.own_call(), Loc(gfid), values, os.XATTR_CREATE)
         except OSError as error:
-            if error.errno == errno.EROFS:  # nothing can be completed now
+            if error.errno == errno.EROFS:  # nothing can be recovered on a read-only namespace
                 return
             if error.errno not in ABSENT | {errno.EEXIST}:
                 raise
@@ -168,7 +171,7 @@ async def hand_over(members: Members) -> None:
 
 
 def _is_whole(raw: bytes) -> bool:
-    """False for a record of which a loss of power has left a part."""
+    """Return False for a record that was torn by a power failure."""
     try:
         Intent.decode(raw)
     except OSError:

@@ -1,10 +1,10 @@
-"""The intents of a program that has the disks to itself. They stand in one file of the namespace, the journal.
+"""The intent journal: one file in the namespace, used by a process with exclusive access.
 
-As long as the program lives, nobody else can meet an intent. So it need not stand on the object itself, where it takes
-several times as long to write. Each change under way has a record in the journal.
+While that process runs, no other client can encounter its intents. So they need not be xattrs on the objects, which
+take several times as long to write. Each operation in progress has one record in the journal.
 
-If the program dies, the journal stays. Before the next one reads any name, it writes the intents onto the objects (see
-`hand_over` in intents.py): there they are met like all others.
+If the process crashes, the journal remains. Before the next process reads any name, it moves the intents to their
+objects (see `hand_over`), where they are recovered like any other.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from volgraph.graph.in_full import write_in_full
 from .hidden import JOURNAL
 
 RECORD_BYTES = 1024
-"""The room of a record: an intent has two names at most."""
+"""Size of a record slot. It is enough for an intent, which has at most two names."""
 ERASE_SECONDS = 0.5
-"""How long the record of a complete change stays at most."""
+"""Maximum time for which the record of a completed operation remains."""
 _HEAD = Struct(">16sH")
-"""The object, and the length of its intent, which follows."""
+"""Record header: the gfid, and the length of the intent that follows."""
 _EMPTY = _HEAD.pack(NULL_GFID, 0)
 
 
 class Journal:
-    """`under_way`: by object, its intent as bytes."""
+    """The journal of this process. `under_way` maps each gfid to its encoded intent."""
 
     def __init__(self, unify: Translator, namespace: Translator, call: Call) -> None:
         self.under_way: dict[Gfid, bytes] = {}
@@ -41,22 +41,22 @@ class Journal:
         self._call = call
         self._file: Fd | None = None
         self._places: dict[Gfid, int] = {}
-        """By object, the number of its record."""
+        """The slot number of each gfid's record."""
         self._free: list[int] = []
         self._numbers = itertools.count()
         self._shared = -1
-        """The number of the record of `write_at_once`, if there is one."""
+        """The slot that `write_at_once` uses, or -1."""
         self._is_shared_used = self._will_erase = False
 
     @property
     def is_open(self) -> bool:
-        """True from the first change on."""
+        """Whether the journal file has been created, which happens on the first operation."""
         return self._file is not None
 
     async def add(self, gfid: Gfid, intent: bytes) -> bool:
-        """False if the journal cannot be written: then the intent has to stand on the object."""
+        """Journal an intent. Return False if that fails: the caller must then write the intent to the object."""
         self._erase_shared()
-        if self._is_shared_used:  # it may be about this object, and of two records the next program would take any
+        if self._is_shared_used:  # it may be for this object, and recovery would pick either of two records
             return False
         place = self._free_place()
         self._places[gfid], self.under_way[gfid] = place, intent
@@ -64,7 +64,7 @@ class Journal:
             file = self._file or await self._made()
             record = _HEAD.pack(gfid, len(intent)) + intent
             if (await self._namespace.writev(self._call, file, record, place * RECORD_BYTES)).count < len(record):
-                await self.remove(gfid)  # with the rest of an older record, this part could pass for another intent
+                await self.remove(gfid)  # combined with an older record, a partial write could parse as another intent
                 return False
         except OSError as error:
             self._learn_from(error)
@@ -76,7 +76,7 @@ class Journal:
         return self._free.pop() if self._free else next(self._numbers)
 
     def _learn_from(self, error: OSError) -> None:
-        if error.errno == errno.EBADF and self._file is not None:  # the namespace was down since it was opened
+        if error.errno == errno.EBADF and self._file is not None:  # the namespace went down after the file was opened
             self._file = Fd(self._file.gfid, os.O_RDWR)
 
     async def _made(self) -> Fd:
@@ -87,7 +87,7 @@ class Journal:
         return file
 
     async def remove(self, gfid: Gfid) -> None:
-        """The change is complete. If its record stays, the next program finds nothing left to do."""
+        """Erase the record of a completed operation. If that fails, the next process finds nothing left to do."""
         del self.under_way[gfid]
         place = self._places.pop(gfid)
         try:
@@ -95,20 +95,21 @@ class Journal:
                 await write_in_full(self._namespace, self._call, self._file, _EMPTY, place * RECORD_BYTES)
         except OSError:
             pass
-        self._free.append(place)  # not before: this write could otherwise come after that of the next record
+        self._free.append(place)  # only now: otherwise this write could land after that of the slot's next record
 
     def drop(self, gfid: Gfid) -> None:
-        """The same where the object is gone: then its record says nothing any more."""
+        """Free the record of an object that no longer exists. There is no need to erase it."""
         if self.under_way.pop(gfid, None) is not None:
             self._free.append(self._places.pop(gfid))
 
-    # --- changes in which nothing waits (see at_once.py) --------------------------------------------------------------
+    # --- synchronous operations (see `create_at_once`) ----------------------------------------------------------------
 
     def write_at_once(self, gfid: Gfid, intent: bytes) -> bool:
-        """False: it was not written. One such change follows the other, so they share a record.
+        """Journal the intent of a synchronous operation. Return False if it was not written.
 
-        It is erased a moment later, as the next one mostly overwrites it before. Meanwhile it does no more harm than
-        one that a loss of power has left: the next program finds nothing left to do.
+        Such operations never overlap, so they share one slot. The record is erased after a delay, as the next operation
+        usually overwrites it first. Until then it is as harmless as a record left by a power failure: the next process
+        finds nothing left to do.
         """
         if self._file is None:
             return False
@@ -121,7 +122,7 @@ class Journal:
         return self._write_shared(_HEAD.pack(gfid, len(intent)) + intent)
 
     def keep(self, gfid: Gfid, intent: bytes) -> None:
-        """Such a change has failed in the middle: the record is its own from now on."""
+        """Assign the shared slot to a synchronous operation that failed midway, so that its record is preserved."""
         self._places[gfid], self.under_way[gfid] = self._shared, intent
         self._shared, self._is_shared_used = -1, False
 
@@ -143,10 +144,10 @@ class Journal:
         self._will_erase = False
         self._erase_shared()
 
-    # --- the start and the end of a program ---------------------------------------------------------------------------
+    # --- startup and shutdown -----------------------------------------------------------------------------------------
 
     async def left(self) -> list[tuple[Gfid, bytes]] | None:
-        """What a program has left that died; None if there is no journal but the own one."""
+        """Return the records that a crashed process left, or None if there is no journal other than our own."""
         if self._file is not None:
             return None
         try:
@@ -159,12 +160,12 @@ class Journal:
         return list(_records(text))
 
     async def discard(self) -> None:
-        """Nothing of it is needed any more."""
-        with suppress(FileNotFoundError):  # another client has done the same
+        """Delete the journal file."""
+        with suppress(FileNotFoundError):  # another client has already deleted it
             await self._namespace.unlink(self._call, JOURNAL)
 
     async def close(self) -> None:
-        """The program ends. If a change could not be completed, the next one has to know of it."""
+        """Close the journal at shutdown. Keep the file if an operation is incomplete, so that it is recovered."""
         if self._file is None:
             return
         self._erase_shared()

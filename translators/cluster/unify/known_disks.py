@@ -1,20 +1,20 @@
-"""A unify knows its disks: an empty mount point is a disk that is away, and nothing is written into it.
+"""Disk membership: identify each child by an id, so that an empty mount point counts as offline and gets no files.
 
-The root of each child bears an id, and the root of the namespace has the list of the ids, with the names of the
-children. They are compared each time that a member comes up:
+The root of each child carries a disk id. The root of the namespace has the disk list, which maps ids to child names.
+The two are compared whenever a member comes up:
 
-| the root of the child | the list | the child |
+| the child's root | the disk list | the child |
 |---|---|---|
-| has an id | has the id | takes part, also under another name than before |
-| has an id, and an old milestone | has the id | is kept out until a person accepts it (see milestones.py) |
-| has an id, and is one disk of a mirror | has the id under another name | is kept out until a person accepts it |
-| has the id of another child | awaits a disk at its name | is kept out; if accepted, it keeps its files |
-| has no id, but one of its copies has | has that id | takes over the id (see twins.py) |
-| has the id of another unify of the spec | has the name | is kept out, and cannot be accepted: two disks are swapped |
-| has no id, or another one | has the name | is kept out until a person accepts it: not mounted, or replaced |
-| has no id, or another one | lacks the name | is new, and gets an id |
+| has an id | has the id | is active, even if it was renamed |
+| has an id and an old generation number | has the id | is quarantined until the operator accepts it |
+| has an id, and is one replica of a mirror | has the id under another name | is quarantined until accepted |
+| has the id of another child | expects a disk under its name | is quarantined; if accepted, it keeps its files |
+| has no id, but one of its replicas has | has that id | inherits the id (see `take_over_id`) |
+| has an id from another unify in the spec | has the name | is quarantined and cannot be accepted: disks are swapped |
+| has no id, or an unknown one | has the name | is quarantined until accepted: not mounted, or replaced |
+| has no id, or an unknown one | lacks the name | is new, and gets an id |
 
-A volume without a list gets one as soon as all children are up. Until then every child takes part.
+A volume without a disk list gets one as soon as all children are up. Until then every child is active.
 """
 
 from __future__ import annotations
@@ -63,41 +63,41 @@ ONE_COPY = "it may have old files: it is only one disk of the mirror "
 
 @frozen
 class Disk:
-    """One line of the namespace's list. `id`: hexadecimal digits; "" if the disk has not been seen yet."""
+    """One entry of the disk list. `id` is in hexadecimal, or "" if the disk has not been seen yet."""
 
     id: str
     name: str
     draining: bool = False
-    """Its files are to go to the other disks, and it gets no new ones."""
+    """The disk gets no new files, and its files are to be migrated to the other disks."""
     emptied: bool = False
-    """They have all gone: nothing is lost if the disk never comes back."""
+    """The drain has finished: nothing is lost if the disk never returns."""
 
 
 @define
 class Verdict:
-    """What the ids say about the children that are up."""
+    """The result of comparing the ids of the children that are up with the disk list."""
 
     kept_out: dict[str, str]
-    """By the name of the child, why it takes no part."""
+    """The reason for each quarantine, by child name."""
     renamed: dict[str, str]
-    """By id, the name that the spec has for a known disk."""
+    """The new child name of each renamed disk, by id."""
     new: list[str]
     """Children that need an id."""
 
 
 @frozen
 class Roots:
-    """What stands on the roots of the members. Children are given by their names."""
+    """The membership data read from the members' roots. Children are keyed by name."""
 
     known: list[Disk] | None
-    """The list of the namespace."""
+    """The disk list of the namespace."""
     notes: Notes
     found: dict[str, str]
-    """The ids of the children that are up; "" if one has none."""
+    """The id of each child that is up; "" if it has none."""
     numbers: dict[str, int]
-    """Their milestones."""
+    """The generation number of each child in `found`."""
     troubles: dict[str, str]
-    """Why others could not be asked."""
+    """The error for each child whose root could not be read."""
 
     @property
     def is_namespace_older(self) -> bool:
@@ -112,11 +112,11 @@ class Roots:
 
 
 def judge(known: Sequence[Disk], found: Mapping[str, str]) -> Verdict:
-    """`found`: by the name of each child that is up, the id on its root; "" if there is none."""
+    """Compare the disk list with `found`, which maps each child that is up to the id on its root, or to ""."""
     names = {disk.id: disk.name for disk in known}
     verdict = Verdict({}, {}, [])
     at: dict[str, str] = {}
-    # A disk that was copied with its id has it twice. Then the one at the known name counts.
+    # A cloned disk has the same id as the original. The child with the recorded name wins.
     for name, id in sorted(found.items(), key=lambda item: names.get(item[1]) != item[0]):
         if not id or id not in names:
             continue
@@ -147,8 +147,10 @@ def encoded(disks: Collection[Disk]) -> bytes:
 
 
 def decoded(raw: object) -> list[Disk] | None:
-    """None if there is no list. EIO if these bytes are none: the namespace is damaged, or a later version of volgraph
-    has written them."""
+    """Parse the disk list, or return None if there is none.
+
+    Raise EIO if it is invalid: the namespace is corrupt, or a later version of volgraph wrote the list.
+    """
     if not raw:
         return None
     try:
@@ -162,13 +164,15 @@ def decoded(raw: object) -> list[Disk] | None:
 
 
 async def recognise(members: Members) -> None:
-    """Find out which children take part. One whose root cannot be read takes no part until it can. EIO: the namespace
-    is an old one."""
+    """Determine which children are active. Raise EIO if the namespace is outdated.
+
+    A child whose root cannot be read is quarantined until it can be.
+    """
     roots = await _with_twins(members, await _read(members))
     known, verdict = roots.known, judge(roots.known or (), roots.found)
     if verdict.new or verdict.renamed or roots.is_namespace_older:
         async with list_locked(members):
-            roots = await _read(members)  # another client may have changed the list, or passed a milestone
+            roots = await _read(members)  # another client may have changed the list or the generation number
             await _refuse_older_namespace(members, roots)
             known, verdict = await _enter(members, roots)
     for name in [name for name, why in verdict.kept_out.items() if why == NOT_MOUNTED]:
@@ -180,7 +184,7 @@ async def recognise(members: Members) -> None:
 
 
 async def _of_other_pool(members: Members, name: str) -> str:
-    """Why a child without an id is kept out, if another unify of the spec has given one to its disk. Else ""."""
+    """Return the quarantine reason for a child whose disk has an id from another unify in the spec, or ""."""
     unify, child = members.unify, members.by_name[name]
     top = unify
     while top.parents:
@@ -195,7 +199,7 @@ async def _of_other_pool(members: Members, name: str) -> str:
 
 
 async def _with_twins(members: Members, roots: Roots) -> Roots:
-    """Give each mirror that stands in the place of a disk the id of that disk. Returns the roots as they are then."""
+    """Give each mirror that has replaced a disk the id of that disk. Return the updated roots."""
     for name in [name for name, id in roots.found.items() if not id]:
         away = [disk for disk in roots.known or () if disk.id and disk.id not in roots.found.values()]
         missed = [disk.id for disk in away if disk.name == name or disk.name not in members.by_name]
@@ -205,8 +209,11 @@ async def _with_twins(members: Members, roots: Roots) -> Roots:
 
 
 async def _refuse_older_namespace(members: Members, roots: Roots) -> None:
-    """EIO if the namespace is older than a disk. It would hide new files, undo renames, and remove files for debts that
-    are paid. An empty namespace is not refused here: `heal --adopt` builds it anew."""
+    """Raise EIO if the namespace is older than a disk.
+
+    An outdated namespace would hide new files, undo renames, and remove files for backlog entries that were already
+    replayed. An empty namespace is not rejected here, so that `heal --adopt` can rebuild it.
+    """
     if roots.is_namespace_older and not await is_empty(members.namespace, members.own_call()):
         raise fail(
             errno.EIO,
@@ -221,8 +228,10 @@ def _note_drained(members: Members, known: Collection[Disk]) -> None:
 
 
 def next_step(name: str, why: str) -> str:
-    """The operator's next step for a quarantined child. Its disk may hold the only copy of a file, whatever its id
-    says, so no step erases it."""
+    """Return the operator's next step for a quarantined child.
+
+    Its disk may hold the only copy of a file, whatever its id says, so no step erases it.
+    """
     if why in (NOT_MOUNTED, ANOTHER_DISK, OLDER_DISK):
         return f"bring the right disk back; to use this one in its place: heal --accept {name}"
     if why.startswith(OF_OTHER_POOL):
@@ -240,7 +249,7 @@ def next_step(name: str, why: str) -> str:
 
 
 async def accept(members: Members, name: str) -> None:
-    """A person says that the disk at this name is to be used. What the disk had that stood there before is lost."""
+    """Use the disk that is now at child `name`, at the operator's request. The previous disk's files are lost."""
     async with list_locked(members):
         roots = await _read(members)
         known, found, troubles = roots.known or (), roots.found, roots.troubles
@@ -253,7 +262,7 @@ async def accept(members: Members, name: str) -> None:
         if is_copy and await _share_storage(members, name, source := why.removeprefix(COPIED_ID)):
             raise fail(errno.EINVAL, f"{name}: {SAME_DISK}{source} (correct its directory or server in the spec)")
         await _refuse_older_namespace(members, roots)
-        if judge(known, found).renamed.get(found[name]) == name:  # one disk of a mirror
+        if judge(known, found).renamed.get(found[name]) == name:  # one replica of a mirror
             await note_lost(members)
             await _write(members, [attrs.evolve(each, name=name) if each.id == found[name] else each for each in known])
         if name in roots.older_disks and not is_copy:
@@ -272,7 +281,7 @@ async def accept(members: Members, name: str) -> None:
 
 
 async def _share_storage(members: Members, one: str, other: str) -> bool:
-    """Whether two children lead to the same directory, as opposed to two copies of it: write to one, read the other."""
+    """Return whether two children are the same directory rather than clones: write to one, read the other."""
     key, token = members.keys.probe, bytes.fromhex(members.new_id())
     await members.by_name[one].setxattr(members.own_call(), ROOT_LOC, {key: token})
     try:
@@ -283,7 +292,7 @@ async def _share_storage(members: Members, one: str, other: str) -> bool:
 
 
 async def require_its_disk(members: Members, name: str, disk: Translator) -> None:
-    """EINVAL unless a node that is no member shows the disk of this child, in its present state."""
+    """Raise EINVAL unless `disk`, a node outside the unify, has the id of child `name` and is not rolled back."""
     asking = members.own_call(dict.fromkeys((members.keys.disk_id, members.keys.milestone), 0))
     (root,) = await fan_out((disk,), Translator.lookup, asking, ROOT_LOC)
     id, notes = _id_of(members, root), Notes.read(members, await _on_namespace(members))
@@ -293,7 +302,7 @@ async def require_its_disk(members: Members, name: str, disk: Translator) -> Non
 
 
 async def set_draining(members: Members, name: str, draining: bool, emptied: bool = False) -> None:
-    """All clients read this within seconds (see schedulers.py). EINVAL: the disk has no id."""
+    """Store a disk's drain state. All clients pick it up within seconds. Raise EINVAL if the disk has no id."""
     async with list_locked(members):
         known = await _list(members)
         if name not in {disk.name for disk in known or () if disk.id}:
@@ -307,13 +316,15 @@ async def set_draining(members: Members, name: str, draining: bool, emptied: boo
 
 
 async def known_names(members: Members) -> list[str]:
-    """The names of all disks on the list, also of those that the spec names no more."""
+    """Return the names of all disks in the list, including those that are no longer in the spec."""
     return [disk.name for disk in await _list(members) or () if disk.id]
 
 
 async def forget(members: Members, name: str) -> None:
-    """Await this disk no more. EBUSY: it takes part. If it comes back, it is taken for a new one, but keeps its id: so
-    its files can be read again."""
+    """Remove a disk from the list. Raise EBUSY if it is active.
+
+    If the disk returns, it is treated as new but keeps its id, so its files become readable again.
+    """
     if any(child.name == name for child in members.children_up):
         how = "leave it out of the spec" if name in members.emptied else "empty it with drain"
         raise fail(errno.EBUSY, f"{name} is up: to take it out, {how}")
@@ -326,7 +337,7 @@ async def forget(members: Members, name: str) -> None:
 
 
 async def read_draining(members: Members) -> None:
-    """Another client may have begun to empty a disk."""
+    """Reload the drain state, as another client may have started a drain."""
     _note_drained(members, await _list(members) or ())
 
 
@@ -344,27 +355,27 @@ async def _on_namespace(members: Members) -> Xdata:
 
 
 async def note_lost(members: Members) -> None:
-    """Every later program tells that files may be lost, until a heal finds all."""
+    """Record that files may be lost. Every later process reports this until a heal finds all files."""
     members.may_have_lost = await _note(members, members.keys.lost, members.may_have_lost, True)
 
 
 async def nothing_is_lost(members: Members) -> None:
-    """A heal has found all files."""
+    """Clear the flag set by `note_lost`, after a heal has found all files."""
     members.may_have_lost = await _note(members, members.keys.lost, members.may_have_lost, False)
 
 
 async def note_too_few_copies(members: Members, are_too_few: bool) -> None:
-    """Note whether files have fewer copies than their pattern asks for. Every later program then tells it."""
+    """Record whether some files have fewer replicas than their pattern requires, for later processes to report."""
     members.has_too_few_copies = await _note(members, members.keys.few, members.has_too_few_copies, are_too_few)
 
 
 async def note_doubles(members: Members, are_there: bool) -> None:
-    """The same for files of which two children have different versions."""
+    """Record whether two children have different versions of some file, for later processes to report."""
     members.may_have_doubles = await _note(members, members.keys.doubles, members.may_have_doubles, are_there)
 
 
 async def _note(members: Members, key: str, before: bool, now: bool) -> bool:
-    """Set or remove a note on the root of the namespace. Returns `now`."""
+    """Set or clear a flag on the root of the namespace. Return `now`."""
     if now and not before:
         await members.namespace.setxattr(members.own_call(), ROOT_LOC, {key: b"1"})
     elif before and not now:
@@ -372,11 +383,15 @@ async def _note(members: Members, key: str, before: bool, now: bool) -> bool:
     return now
 
 
-# --- the ids on the roots --------------------------------------------------------------------------------------------
+# --- ids on the roots -------------------------------------------------------------------------------------------------
 
 
 async def _read(members: Members) -> Roots:
-    """The namespace first: what it has noted of a disk is true of every later answer of that disk."""
+    """Read the members' roots.
+
+    The namespace is read first: the generation number it records for a disk is a lower bound for every later read of
+    that disk.
+    """
     told = await _on_namespace(members)
     up = [child for child in members.children if child.state is State.UP]
     asking = members.own_call(dict.fromkeys((members.keys.disk_id, members.keys.milestone, members.keys.disk_list), 0))
@@ -392,7 +407,7 @@ async def _read(members: Members) -> Roots:
 
 
 async def _refuse_swapped(members: Members, namespace: Xdata, children: Sequence[Outcome[LookedUp]]) -> None:
-    """EIO if a child stands on the disk of the namespace. Its empty stand-ins would be taken for the files."""
+    """Raise EIO if a child is on the namespace's disk. The empty namespace entries would be mistaken for the files."""
     key = members.keys.disk_list
     for each in children if not namespace.get(key) else ():
         is_namespace = each.ok and (each.reply.xdata or {}).get(key) and not _id_of(members, each)
@@ -410,10 +425,10 @@ def _id_of(members: Members, outcome: Outcome[LookedUp]) -> str:
 
 
 async def _enter(members: Members, roots: Roots) -> tuple[list[Disk], Verdict]:
-    """Bring the list up to date, and give ids to new children. First the child gets its id, then the list: a child with
-    an id that the list lacks is taken for a new one again.
+    """Update the disk list, and assign ids to new children.
 
-    A child that cannot store an id, such as a read-only one, takes part without.
+    The id is written to the child before the list is updated: a child whose id is not in the list is treated as new
+    again. A child that cannot store an id, such as a read-only one, is active without one.
     """
     known, found, notes = roots.known, roots.found, roots.notes
     verdict = judge(known or (), found)
@@ -426,10 +441,10 @@ async def _enter(members: Members, roots: Roots) -> tuple[list[Disk], Verdict]:
             del verdict.renamed[disk.id]
     copies = await second_copies(members, verdict.new) if verdict.new else {}
     verdict.kept_out |= {name: SAME_MIRROR + other for name, other in copies.items()}
-    if known is None and copies:  # an id on one of them would be a difference between the copies of the mirror
+    if known is None and copies:  # an id on one of them would make the mirror's replicas differ
         return [], verdict
     awaited = {disk.name for disk in known or () if disk.id and disk.id not in found.values()} - members.by_name.keys()
-    for name in verdict.new:  # a mirror that is to take over a disk's id (see twins.py) gets no other one
+    for name in verdict.new:  # a mirror that is to inherit a disk's id must not get a new one
         if not found[name] and any(copy.name in awaited for copy in members.by_name[name].children):
             verdict.kept_out.setdefault(name, NOT_MOUNTED)
     unmounted = await _unmounted(members, verdict.new, known, found)
@@ -457,11 +472,12 @@ async def _enter(members: Members, roots: Roots) -> tuple[list[Disk], Verdict]:
 async def _unmounted(
     members: Members, new: Collection[str], known: Sequence[Disk] | None, found: Mapping[str, str]
 ) -> list[str]:
-    """Those of the new children that are empty and should not be, as the list awaits their disk.
+    """Return the new children that are empty although they should not be, and so are taken to be unmounted.
 
-    A volume without a list awaits something of them if the namespace has a directory, which every child has, or a file
-    that no child has. It also does if another child has an id and files: then the list was lost with the namespace, and
-    one that is built anew would lack the names on the missing disk.
+    With a disk list, these are the ones whose disk the list expects. Without a list, an empty child is suspect if the
+    namespace has a directory (every child should have it) or a file that no child has. It is also suspect if another
+    child has an id and files: then the list was lost with the namespace, and a rebuilt namespace would lack the names
+    on the missing disk.
     """
     call = members.own_call()
     names = {
@@ -481,7 +497,7 @@ async def _unmounted(
 
 
 async def _catch_up(members: Members, name: str, notes: Notes) -> None:
-    """From now on the disk is neither older nor newer than the namespace."""
+    """Set the disk's generation number to that of the namespace, so that it is neither older nor newer."""
     if not await tell(members, [members.by_name[name]], notes.own):
         raise fail(errno.EROFS, f"nothing can be written to {name}: make its disk writable, and make room on it")
 

@@ -1,5 +1,7 @@
-"""The label of a file says which disk has it, and how long it is. So a file can be listed, moved and removed while its
-disk is away. The label is an xattr of the file's stand-in in the namespace."""
+"""Labels: an xattr on each file's namespace entry that records the file's disk, size and mtime.
+
+The label lets a file be listed, renamed and removed while its disk is offline.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from volgraph.graph.missed import CLOCKS_DIFFER_NS
 from .members import Members
 
 MOVED_KEY = "trusted.volgraph.moved"
-"""The xattr of a file that has moved to another child. Only an fd that was open before can still see it."""
+"""The xattr that flags the old copy of a migrated file. Only an fd opened before the migration can still see it."""
 
 _LABEL = struct.Struct(">B16sQq")
 _VERSION = 1
@@ -25,8 +27,11 @@ _TIME_MAX = (1 << 63) - 1
 
 @define
 class Label:
-    """`disk`: the id of the child's disk, as hexadecimal digits. Size and time are those of the last flush or sync
-    after a write, or of the last call that set them."""
+    """The contents of a label.
+
+    `disk` is the holder's disk id in hexadecimal. Size and mtime are as of the last flush or fsync after a write, or
+    the last call that set them.
+    """
 
     disk: str
     size: int = 0
@@ -37,7 +42,7 @@ class Label:
 
     @classmethod
     def of(cls, members: Members, entry: LookedUp) -> Label | None:
-        """The label of a stand-in. None if there is none, or if a later version of volgraph has written it."""
+        """Return the label of a namespace entry, or None if it has none or a later version of volgraph wrote it."""
         raw = bytes((entry.xdata or {}).get(members.keys.label) or b"")
         if len(raw) != _LABEL.size or raw[0] != _VERSION:
             return None
@@ -45,16 +50,22 @@ class Label:
         return cls(disk.hex(), size, mtime_ns)
 
     def outdates(self, file: Iatt, holder: Translator, its_disk: str) -> bool:
-        """Has the volume had a later version than this file? If the label names another disk, a move has left this
-        copy behind, and any difference counts. Otherwise, and on a mirror, only an earlier time counts: the copies of a
-        mirror differ a little in the time of one write."""
+        """Return whether the volume has had a later version than `file`.
+
+        If the label names another disk, `file` was left behind by a migration, and any difference in size or mtime
+        counts. Otherwise, and on a mirror or a server, only an earlier mtime counts, as the replicas of a mirror record
+        slightly different times for one write.
+        """
         if its_disk != self.disk and self.mtime_ns and file.is_file and not (holder.below or holder.remote):
             return (self.size, self.mtime_ns) != (file.size, file.mtime_ns)
         return self.mtime_ns - file.mtime_ns > (0 if file.size != self.size else CLOCKS_DIFFER_NS)
 
     def on(self, entry: Iatt) -> Iatt:
-        """The attributes of the file: what the namespace has, with the size and time of the label. A file that was
-        never written has those of its stand-in: a job that removes old files would take the year 1970 for true."""
+        """Return the namespace attributes `entry` with the size and mtime of the label.
+
+        A file that was never written keeps the times of its entry. A cleanup job would take an mtime of 1970 at face
+        value.
+        """
         if not self.size and not self.mtime_ns:
             return entry
         return entry.replaced(
@@ -63,13 +74,13 @@ class Label:
 
 
 def _encoded(disk: str, size: int, mtime_ns: int) -> bytes:
-    if not -_TIME_MAX <= mtime_ns <= _TIME_MAX:  # a disk takes times after the year 2262, too
+    if not -_TIME_MAX <= mtime_ns <= _TIME_MAX:  # file systems also accept times after the year 2262
         mtime_ns = _TIME_MAX if mtime_ns > 0 else -_TIME_MAX
     return _LABEL.pack(_VERSION, bytes.fromhex(disk), size, mtime_ns)
 
 
 def start_of_label(disk: str) -> bytes:
-    """The first `START_BYTES` of each label that names this disk. A listing has too many to decode them."""
+    """Return the first `START_BYTES` of every label that names `disk`. Listings match this to avoid decoding labels."""
     return Label(disk).encode()[:START_BYTES]
 
 
@@ -79,31 +90,31 @@ def label_of_new_file(disk: str) -> bytes:
 
 
 def set_label(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> Awaitable[Acknowledged]:
-    """Write what the holder says. Its disk must have an id."""
+    """Write a label from the holder's attributes. The holder must have a disk id."""
     members.change.resolve(None)
     label = _encoded(members.disk_of(holder), iatt.st.st_size, iatt.st.st_mtime_ns)
     return members.namespace.setxattr(members.brief, Loc(gfid), {members.keys.label: label})
 
 
 async def write_label(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> None:
-    """The same where it can be done. Otherwise the next flush or `volgraph heal` writes it."""
+    """Best-effort `set_label`. If it fails, the next flush or `volgraph heal` writes the label."""
     if members.disk_of(holder):
         with suppress(OSError):
             await set_label(members, gfid, holder, iatt)
 
 
 async def label_of(members: Members, gfid: Gfid) -> Label | None:
-    """What the label says now. ENOENT, ESTALE."""
+    """Read a file's current label. Raise ENOENT or ESTALE if the file is not in the namespace."""
     return Label.of(members, await members.namespace.lookup(members.own_call({members.keys.label: 0}), Loc(gfid)))
 
 
 async def label_written(members: Members, fd: Fd, holder: Translator) -> None:
-    """After the flush of a file that was written."""
+    """Update the label after a flush of a file that was written."""
     with suppress(OSError):
         await label_filled(members, fd.gfid, holder, (await holder.fstat(members.brief, fd)).iatt)
 
 
 async def label_filled(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> None:
-    """A file has got its contents."""
+    """Count a newly written file against its holder's free space, and update its label."""
     members.count_filled(holder, iatt.size)
     await write_label(members, gfid, holder, iatt)

@@ -1,14 +1,14 @@
-"""Files move from one child to another while programs use them (see relocating.py). Leases keep that safe and cheap.
+"""Placement leases, which make online migration safe at almost no cost while no migration runs.
 
-**In calm times** each client holds one shared lock on the root of each child: its *lease*. While it holds the lease, no
-file leaves that child. So a client that has found a file need not ask again where it is.
+Normally each client holds a shared lock on the root of each child: its lease. No file leaves the child while the lease
+is held, so the client can cache the location of a file.
 
-**A mover** wants the lock of the root for itself. Each client hears of that, waits until its calls under way are
-answered, and gives the lease back. From then on the client takes a shared lock of the file for each call, and asks the
-namespace where the file is (see using.py). The mover has the lock of one file alone while it moves that file.
+A migration requests that lock exclusively. Each client is notified, waits for its in-flight calls, and releases its
+lease. From then on the client takes a shared lock on the file for each call, and asks the namespace where the file is.
+The migration locks one file at a time exclusively while it moves that file.
 
-Both locks are on the child that has the bytes. So a client that loses its connection loses its locks together with the
-way to the bytes, and cannot write to an old place.
+Both locks are on the child that has the data. So a client that is disconnected loses its locks together with its access
+to the data, and cannot write to an old location.
 """
 
 from __future__ import annotations
@@ -38,20 +38,20 @@ from volgraph.graph.tasks import discard
 R = TypeVar("R")
 
 ASK_AGAIN_SECONDS = 1.0
-"""How often a client asks for a lease that a mover has."""
+"""Minimum interval between attempts to take a lease that a migration holds."""
 
 
 GIVE_BACK_SECONDS = (0.0, 1.0, 5.0)
-"""How long after each other a lock is given back that a child fails to take."""
+"""The delays after successive failed attempts to unlock."""
 
 
 async def surely_unlock(node: Translator, unlock: Callable[[], Awaitable[Any]]) -> None:
-    """Give a lock back, again if the child fails to take it. A lock that stayed would make others wait for ever."""
+    """Release a lock, and retry on failure. A leaked lock would block other clients forever."""
     for pause in GIVE_BACK_SECONDS:
         try:
             await unlock()
         except OSError as error:
-            if error.errno in (errno.ENOTCONN, errno.EINVAL):  # the child has gone, and the lock with it
+            if error.errno in (errno.ENOTCONN, errno.EINVAL):  # the child is gone, and so is the lock
                 return
             await node.seams.clock.sleep(pause)
         else:
@@ -60,23 +60,28 @@ async def surely_unlock(node: Translator, unlock: Callable[[], Awaitable[Any]]) 
 
 @define(eq=False)
 class Lease:
-    """Facts that a client has found hold as long as the lease under which it found them. `place`: the child; or the
-    namespace, where nothing ever moves away."""
+    """A lease on one member. A cached location is valid while the lease under which it was found is held.
+
+    `place` is a child, or the namespace, from which nothing ever migrates.
+    """
 
     place: Translator
     held: bool = True
     number: int = 0
-    """Later leases have higher numbers."""
+    """Sequence number; later leases have higher numbers."""
     call: Call | None = None
-    """The owner of the lock."""
+    """Identifies the lock owner."""
     under_way: int = 0
-    """Calls on files of the child that are not answered yet."""
+    """Number of in-flight calls on files of the child."""
     idle: ReplyFuture[None] | None = None
-    """Someone waits until no call is under way."""
+    """If set, resolved when no call is in flight any more."""
 
     def counted(self, answer: Awaitable[R], otherwise: Callable[[], Awaitable[R]]) -> Awaitable[R]:
-        """The same answer, counted while it is under way. A coroutine has not begun yet. If the lease is gone when it
-        begins, `otherwise` is run in its place."""
+        """Return `answer`, and count it as in flight until it completes.
+
+        If `answer` is a coroutine, it has not started yet. If the lease is gone by the time it starts, `otherwise` is
+        run instead.
+        """
         if isinstance(answer, ReadyReply):
             return answer
         if isinstance(answer, ReplyFuture):
@@ -110,19 +115,21 @@ class Leases:
         self._namespace = namespace
         self._own_call = own_call
         self.domain = f"{unify.name}:moves"
-        """The lock domain in which movers and clients exclude each other."""
+        """The lock domain in which migrations and clients exclude each other."""
         self.number = 0
-        """That of the newest lease."""
+        """The sequence number of the newest lease."""
         self._held = {namespace: Lease(namespace)}
         self._ask_again: dict[Translator, float] = {}
         self.losses = Counter[Translator]()
-        """How often the locks of a child may have been lost, because it or a part of it came or went."""
+        """Per child, how often its locks may have been lost because it, or a node below it, went up or down."""
         self._disturbed = 0
-        """Grows each time that a lock which is just being taken may be gone, or wanted by a mover."""
+        """Incremented whenever a lock that is being acquired may have been lost, or requested by a migration."""
 
     def known_since(self, place: Translator | None, number: int) -> Lease | None:
-        """The lease for what was found at this place, if it was held already when the newest lease was `number`: that
-        is, before the search began."""
+        """Return the lease on `place` if it has been held since before a search began.
+
+        `number` is the value that `self.number` had when the search began.
+        """
         lease = None if place is None else self._held.get(place)
         return lease if lease is not None and lease.number <= number else None
 
@@ -131,10 +138,10 @@ class Leases:
 
     @property
     def has_all(self) -> bool:
-        return len(self._held) == len(self._unify.children) + 1  # the namespace, too
+        return len(self._held) == len(self._unify.children) + 1  # + 1 for the namespace
 
     async def take(self, child: Translator) -> bool:
-        """Take the lease of a child, unless a mover has or wants it. True if it is held now."""
+        """Take the lease on a child, unless a migration holds or wants the lock. Return whether the lease is held."""
         now = self._unify.seams.clock.monotonic()
         if child in self._held:
             return True
@@ -156,7 +163,7 @@ class Leases:
             await answer
 
     def lose(self, child: Translator) -> None:
-        """The child went or came, or something below it did: the lock may be gone."""
+        """Drop the lease on a child that went up or down, or had a node below it do so: the lock may be gone."""
         if child is self._namespace:
             return
         self._disturbed += 1
@@ -168,7 +175,7 @@ class Leases:
                 self._unify.tasks.start(self._give_back(lease))
 
     def heard(self, event: Contention) -> bool:
-        """A mover wants the lock of a child's root. False for all other locks."""
+        """Release a lease whose lock a migration has requested. Return False for events of other lock domains."""
         if event.domain != self.domain:
             return False
         if event.gfid != ROOT_GFID:

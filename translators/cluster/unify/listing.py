@@ -1,6 +1,7 @@
-"""Listings: the namespace has all names, so none is ever missing; the holders have the attributes of the files.
+"""readdirp: the names come from the namespace, so none is ever missing, and file attributes from the holders.
 
-Each file is asked for at one child, however many there are. Its label says at which, unless that is known already.
+Only one child is queried for each file, however many children there are. The cached location or else the label says
+which.
 """
 
 from __future__ import annotations
@@ -37,27 +38,29 @@ from .members import Members, for_one_node
 from .verdict import merged, only_holder
 
 AT_ONCE_MAX = 64
-"""How many entries are looked up at the same time."""
+"""Maximum number of concurrent lookups."""
 WORTH_LISTING = 4
-"""With so many files for each child, a listing of the children takes less than a lookup of each file."""
+"""From this many files per child, listing the children is cheaper than looking up each file."""
 _KIND = 0o170000
-"""The bits of a mode that tell the type."""
+"""The file type bits of a mode."""
 
 
 @define(eq=False)
 class Wanted:
-    """A file whose attributes are still to be found."""
+    """A file whose attributes have not been fetched yet."""
 
     entry: Entry
     holder: Translator | None
-    """None: all children have to be asked."""
+    """None if all children must be queried."""
     coming: Awaitable[Attributes] | None = None
-    """The answer of the holder, if it was asked already."""
+    """The holder's pending reply, if the request was already sent."""
 
 
 async def readdirp(members: Members, call: Call, fd: Fd, size: int, offset: int) -> Entries:
-    """An entry comes without attributes if its holder is down, or does not have the file. A lookup of the name then
-    says why."""
+    """Return one page of a listing, with attributes.
+
+    An entry has no attributes if its holder is down or lacks the file. A lookup of the name then reports the reason.
+    """
     directory, since = members.inodes[fd.gfid], members.leases.number
     asking, labelled = for_one_node(call), dict[Gfid, Translator]()
     if directory.holders_known:
@@ -68,7 +71,7 @@ async def readdirp(members: Members, call: Call, fd: Fd, size: int, offset: int)
         labelled = _take_labels(members, page.entries)
     left = _from_own_disks(members, asking, fd.gfid, page.entries, labelled)
     directory.holders_known = not labelled and all(each.holder is not None for each in left)
-    if left and page.end and not offset:  # only a directory that fits into one page: the children have another order
+    if left and page.end and not offset:  # single-page directories only: the children list in another order
         left = _from_listings(left, await _held(asking, fd.gfid, _worth_listing(members, left)))
     for start in range(0, len(left), AT_ONCE_MAX):
         asked = [(each.entry, _asked(members, asking, fd.gfid, each)) for each in left[start : start + AT_ONCE_MAX]]
@@ -83,8 +86,10 @@ async def readdirp(members: Members, call: Call, fd: Fd, size: int, offset: int)
 
 
 def _take_labels(members: Members, entries: Sequence[Entry]) -> dict[Gfid, Translator]:
-    """The holders of the files of which none is known yet. Also of a file that is moving, the label names the copy that
-    counts."""
+    """Strip the labels from `entries`, and return the holders that they name for files with no cached location.
+
+    The label names the authoritative copy even during a migration.
+    """
     by_disk = {start_of_label(disk): child for child in _taking_part(members) if (disk := members.disk_of(child))}
     holders, key = dict[Gfid, Translator](), members.keys.label
     for entry in entries:
@@ -99,9 +104,10 @@ def _take_labels(members: Members, entries: Sequence[Entry]) -> dict[Gfid, Trans
 def _from_own_disks(
     members: Members, call: Call, directory: Gfid, entries: Sequence[Entry], labelled: Mapping[Gfid, Translator]
 ) -> list[Wanted]:
-    """Give the files their attributes that are on disks of this program's own. Returns the other files.
+    """Fill in the attributes of the files on `members.own_disks`, and return the remaining files.
 
-    Each is asked for by its name, as a person may have saved another file there. Such a disk mostly answers at once."""
+    Each file is queried by name, as it may have been replaced out of band. Such a disk usually replies synchronously.
+    """
     left, known_lease, own_disks = list[Wanted](), members.known_lease, members.own_disks
     bricks = {child: child.plain_brick if isinstance(child, Posix) and not call.xdata else None for child in own_disks}
     for entry in entries:
@@ -130,7 +136,7 @@ def _from_own_disks(
 
 
 async def _held(call: Call, directory: Gfid, children: Sequence[Translator]) -> Mapping[bytes, Entry]:
-    """What these children have in the directory, as far as their listings tell it."""
+    """List the directory on these children, and return the entries by name, as far as the listings are conclusive."""
     fd = Fd(directory, is_dir=True)
     opened = [each.child for each in await fan_out(children, Translator.opendir, call, Loc(directory), fd) if each.ok]
     try:
@@ -143,7 +149,7 @@ async def _held(call: Call, directory: Gfid, children: Sequence[Translator]) -> 
         if listing.value is None:
             continue
         if not listing.value.end:
-            return {}  # another child may have one of the names, too
+            return {}  # incomplete listing: a name may also exist on another child
         there = {entry.name: entry for entry in listing.value.entries}
         if not held.keys().isdisjoint(there):  # on two children
             there |= {name: Entry(name, 0) for name in held.keys() & there.keys()}
@@ -152,7 +158,7 @@ async def _held(call: Call, directory: Gfid, children: Sequence[Translator]) -> 
 
 
 def _worth_listing(members: Members, files: Sequence[Wanted]) -> Sequence[Translator]:
-    """The children that may have these files; none if there are too few files for each."""
+    """Return the children that may have these files, or none if there are too few files per child."""
     holders = [each.holder for each in files if each.coming is None]
     places = set(holders)
     children = [child for child in _taking_part(members) if child in places or None in places]
@@ -164,7 +170,7 @@ def _taking_part(members: Members) -> Sequence[Translator]:
 
 
 def _from_listings(files: Sequence[Wanted], held: Mapping[bytes, Entry]) -> list[Wanted]:
-    """Give the files the attributes that the children have listed. Returns the others."""
+    """Fill in attributes from the children's listings, and return the remaining files."""
     left = []
     for each in files:
         entry, there = each.entry, held.get(each.entry.name)
@@ -177,7 +183,7 @@ def _from_listings(files: Sequence[Wanted], held: Mapping[bytes, Entry]) -> list
 
 
 def _asked(members: Members, call: Call, directory: Gfid, file: Wanted) -> Answers[Any]:
-    """Ask for a file: its holder if that is known, otherwise all children."""
+    """Query the holder of a file if it is known, and otherwise all children."""
     if file.holder is None or file.coming is None:
         children = _taking_part(members) if file.holder is None else (file.holder,)
         return wind(children, Translator.lookup, call, Loc(parent=directory, name=file.entry.name))
@@ -197,7 +203,7 @@ async def _take(entry: Entry, answers: Answers[Any]) -> None:
 
 
 def _give(entry: Entry, held: Iatt | None, xdata: Xdata | None) -> None:
-    """Give an entry the attributes of its file; none if the holder has another object at its name."""
+    """Merge the holder's attributes into `entry`. Clear them if the holder has a different object under the name."""
     iatt = entry.iatt
     if iatt is None or held is None or held.gfid != iatt.gfid or (held.st.st_mode ^ iatt.st.st_mode) & _KIND:
         entry.iatt = entry.xdata = None

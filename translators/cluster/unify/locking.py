@@ -1,6 +1,6 @@
-"""The locks under which names change: entry locks on the namespace.
+"""Entry locks on the namespace, which serialize entry operations.
 
-If no other program can change the disks, the locks are kept here, where they cost no call.
+With exclusive access the locks are kept in memory and cost no fop.
 """
 
 from __future__ import annotations
@@ -17,18 +17,17 @@ from .own_locks import Name
 
 
 def locked(members: Members, locs: tuple[Loc, ...]) -> AbstractAsyncContextManager[None]:
-    """Hold the locks of these names. All take them in the same order, so that no two wait for each other."""
+    """Return a context manager that locks these names. They are locked in sorted order to avoid deadlock."""
     names = [(loc.parent, loc.name) for loc in locs]
     in_order = names if len(names) == 1 else sorted(set(names))
     return (_LockedHere if members.is_alone else _LockedForAll)(members, in_order)
 
 
-# Every change of names uses these, so they are classes: a context manager that is made of a generator costs twice as
-# much.
+# These are classes because every entry operation uses them, and a generator-based context manager costs twice as much.
 
 
 class _LockedForAll:
-    """Entry locks. Their domain is the unify's name: so all clients of a volume must give the unify the same name."""
+    """Entry locks on the namespace. The domain is the unify's name, so all clients must use the same name for it."""
 
     __slots__ = ("_call", "_held", "_members", "_names")
 
@@ -84,7 +83,7 @@ class _LockedHere:
 
 @asynccontextmanager
 async def list_locked(members: Members) -> AsyncIterator[None]:
-    """One client at a time changes what the root of the namespace says about the disks."""
+    """Lock the membership data on the root of the namespace against changes by other clients."""
     call, domain = members.own_call(), f"{members.name}:disks"
 
     async def entrylk(command: EntryLockCommand) -> None:

@@ -1,5 +1,7 @@
-"""Before names are read or changed, the unify looks at its disks: is the namespace the right one, and which children
-take part? Once after each time that a member has come up, as a disk can only be changed while its member is down."""
+"""Verify the members before entries are read or changed: is the namespace the right one, and which children are active?
+
+This runs once after each time that a member comes up, as a disk can be swapped only while its member is down.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,7 @@ from .members import Members
 
 
 async def look_at_disks(members: Members) -> None:
-    """EIO for a lost namespace. All callers at one time share one look."""
+    """Verify the members if necessary. Concurrent callers share one run. Raise EIO if the namespace is lost."""
     if members.knows_its_disks:
         return
     while True:
@@ -21,13 +23,13 @@ async def look_at_disks(members: Members) -> None:
         except OSError:
             if members.looked == members.generation:
                 raise
-        if members.looked == members.generation:  # else a member has come up meanwhile
+        if members.looked == members.generation:  # otherwise a member has come up meanwhile
             return
 
 
 async def _look(members: Members) -> None:
     members.looked, members.all_asked = members.generation, False
-    # At the same time: over a network each round counts.
+    # Run these concurrently to save network round trips.
     leases = members.tasks.start(members.leases.take_all(members.children_up))
     intents = members.tasks.start(hand_over(members))
     try:

@@ -1,9 +1,9 @@
-"""`volgraph heal` compares the namespace with what is on the children, directory by directory.
+"""The consistency check of `volgraph heal`: compare the namespace with the children, directory by directory.
 
-It mends what needs no decision: debts, missing directories and labels, objects under an old path, and second copies
-with the same bytes. The rest is found and reported. Strays are entered into the namespace only if a person asks for it,
-as a disk that was away for long has files that were deleted meanwhile. In the same way an empty namespace is built
-anew. What the heal of a mirror below has kept beside a file needs no question: a person has to see it to decide.
+It repairs what needs no decision: the backlog, missing directories and labels, objects at an old path, and identical
+duplicates. Everything else is reported. Orphans are adopted only at the operator's request, because a disk that was
+offline for long has files that were deleted in the meantime. An empty namespace is rebuilt in the same way. Conflict
+copies saved by the heal of a mirror child are always adopted, as the operator has to see them to decide.
 """
 
 from __future__ import annotations
@@ -50,21 +50,28 @@ from .verdict import ABSENT, DAMAGED_THERE
 log = logging.getLogger("volgraph.unify")
 
 WALKS_MAX = 4
-"""A walk is repeated after it has moved directories, but not for ever: programs may keep renaming them."""
+"""Maximum number of walks. A walk is repeated after it moved directories, but clients may keep renaming them."""
 FOUND_ONCE = ("adopted", "empty")
-"""The findings that a second walk does not make again."""
+"""The kinds of findings that a repeated walk would not produce again."""
 Spares = Callable[[Gfid, Loc], Awaitable[Mapping[str, Iatt]]]
-"""Finds the copies that a mirror above has of a lost file, by the keys under which they are blamed."""
+"""Returns the replicas that a mirror above has of a lost file, keyed by the xattrs that would blame them."""
 
 NOT_MOVED = "that disk still has it under its old name: if it is full, remove a file of it"
 
 
 @frozen
 class Finding:
-    """`kind`: `stray`, `double` or `lost` for what is left to a person; `adopted` for a stray that was entered; `few`
-    if files have fewer copies than their pattern asks for, with their number in `note`; `discarded` for a lost file of
-    which the name was removed; `empty` for children without files while a namespace was built; `older` for a file that
-    has gone back in time, as with a disk that was restored; `skipped` for a mount point inside a child."""
+    """One result of the check. `kind` is one of:
+
+    - `stray`, `double`, `lost`: an orphan, a duplicate or a lost file, left for the operator to resolve.
+    - `adopted`: an orphan that was added to the namespace.
+    - `few`: files have fewer replicas than their pattern requires; `note` has their number.
+    - `discarded`: a lost file whose name was removed.
+    - `empty`: children that had no files when the namespace was built.
+    - `older`: a file that was rolled back, for example on a restored disk.
+    - `skipped`: a mount point inside a child.
+    - `failed`: something that could not be checked or repaired; `note` has the reason.
+    """
 
     kind: str
     path: bytes
@@ -74,36 +81,38 @@ class Finding:
 
 @define
 class LookingOver:
-    """One walk through the volume. `below`: only what is at or below this path is adopted and reported."""
+    """One consistency check of the volume. Only objects at or under the path `below` are adopted and reported."""
 
     members: Members
     adopt: bool = False
     below: bytes = b"/"
     keep: str = ""
-    """The child whose version of a double counts, as a person has decided."""
+    """The child whose version of a duplicate the operator has chosen to keep."""
     change: bool = True
-    """False: only report."""
+    """If false, only report."""
     discard: bool = False
-    """Remove the names of lost files, as a person has decided."""
+    """Remove the names of lost files, at the operator's request."""
     has_too_few: Callable[[Translator, bytes], bool] | None = None
-    """Has a file of this name fewer copies on this child than a new one would get?"""
+    """Returns whether a file with this name has fewer replicas on this child than a new file would get."""
     spares: Spares | None = None
-    """With `discard`: only the names of those lost files are removed of which this finds a copy. The caller has yet to
-    bring them back, so the volume goes on saying that files may be lost."""
+    """With `discard`, remove a lost file's name only if this finds a replica of the file.
+
+    The caller has yet to restore these files, so the volume keeps reporting that files may be lost.
+    """
     found: list[Finding] = field(factory=list)
     _missing: dict[Gfid, list[tuple[Loc, bytes, Label | None]]] = field(factory=dict)
-    """Files that no child has under their name, with these names and their paths."""
+    """Files that no child has under the right name, with the loc, path and label for each such name."""
     _too_few: int = 0
-    """How many files have too few copies."""
+    """Number of files with too few replicas."""
     _elsewhere: dict[Gfid, list[tuple[Translator, Loc, bytes]]] = field(factory=dict)
-    """Where children have files that the namespace has under another name: the child, the place and its path."""
+    """Files that a child has under another name than the namespace, with the child, loc and path."""
     _older: dict[Gfid, tuple[Loc, Label, Translator]] = field(factory=dict)
-    """Files that have gone back in time. Their labels are written last: a heal that is killed before has named none."""
+    """Rolled-back files. Their labels are updated last, as a heal that is killed earlier has not reported them."""
     _saved_anew: set[Gfid] = field(factory=set)
-    """Files in whose place another one stands, which is not entered as this walk changes nothing."""
+    """Files that were replaced out of band, where the replacement was not adopted because `change` is false."""
     _misplaced: MisplacedDirectories = field(init=False)
     _decided: set[Gfid] = field(factory=set)
-    """Doubles with several names of which the version on `keep` counts. It does so under all these names."""
+    """Hard-linked duplicates that were resolved in favor of `keep`. The decision applies to all their names."""
 
     async def run(self) -> list[Finding]:
         members = self.members
@@ -118,17 +127,17 @@ class LookingOver:
             await self._report_empty()
         if self.change:
             await pay(members)
-            with suppress(OSError):  # a mover is at work
+            with suppress(OSError):  # a migration is running
                 async with only_mover(members):
                     await clear_staging(members)
-        if why := why_maybe_old(members.namespace):  # files would get their old names back, and new ones seem strays
+        if why := why_maybe_old(members.namespace):  # it would revert renames, and new files would look like orphans
             self._report("failed", self.below, note=f"the names are not compared with the disks, as {why}")
             return self.found
         if is_new and members.doubtful:
             await self._walk(self._adopt_directories)
         await self._compare_all()
         if self.change:
-            await pay(members)  # directories that were missing are there
+            await pay(members)  # directories that were missing exist now
         await self._put_in_place()
         await self._enter_further_names()
         await self._leave_notes()
@@ -138,7 +147,7 @@ class LookingOver:
         return self.found
 
     async def _walk(self, visit: Callable[[Gfid, bytes], Awaitable[list[tuple[Gfid, bytes]]]]) -> None:
-        """Visit each directory before those in it."""
+        """Visit all directories, parents first."""
         self.found = [each for each in self.found if each.kind in FOUND_ONCE]
         self._missing, self._elsewhere, self._too_few = {}, {}, 0
         self._misplaced = MisplacedDirectories(self.members)
@@ -160,7 +169,7 @@ class LookingOver:
 
     async def _look_into_lost_and_found(self) -> None:
         for child in self.members.children_up:
-            with suppress(OSError):  # then its files are reported as lost
+            with suppress(OSError):  # on failure its files are reported as lost
                 for loc, iatt in await found_by_fsck(self.members, child):
                     if iatt.is_dir:
                         self._misplaced.found[child, iatt.gfid] = loc
@@ -168,7 +177,7 @@ class LookingOver:
                         self._elsewhere.setdefault(iatt.gfid, []).append((child, loc, b"/lost+found/" + loc.name))
 
     async def _leave_notes(self) -> None:
-        """For `status`: what this walk has found, or has found to be over."""
+        """Set or clear the flags that `status` reports, according to the findings."""
         members = self.members
         all_here = not members.children_away and not any(map(why_maybe_old, members.children))
         is_complete = self.change and self.below == b"/" and all_here and self.spares is None
@@ -189,7 +198,10 @@ class LookingOver:
                 await note_doubles(members, "double" in kinds)
 
     async def _look_to_adopt(self) -> bool:
-        """Returns True if the namespace is empty. ENOTCONN: a disk is away, and its names would be missing."""
+        """Verify the members for adoption, and return whether the namespace is empty.
+
+        Raise ENOTCONN if a disk is offline, as its names would be missing.
+        """
         members, was_trusted = self.members, self.members.namespace_trusted
         if dead := [child.name for child in members.children if child.state is not State.UP]:
             why = ", ".join(members.why_away(members.by_name[name]) for name in dead)
@@ -204,13 +216,13 @@ class LookingOver:
                 raise fail(errno.ENOTCONN, f"{members.name}: {name} is kept out: {why}")
             members.require_up(*members.nodes)
         except BaseException:
-            members.namespace_trusted = was_trusted  # else all files would seem deleted
+            members.namespace_trusted = was_trusted  # otherwise all files would appear deleted
             raise
         members.change.resolve(None)
         return is_new
 
     async def _report_empty(self) -> None:
-        """A disk that has no id yet cannot be missed. If it is not mounted, only a person can see it."""
+        """Report empty children. For a disk without an id, only the operator can tell whether it is mounted."""
         empty = [child for child in self.members.children if await is_empty(child, self.members.own_call())]
         if 0 < len(empty) < len(self.members.children):
             self._report("empty", b"/", empty)
@@ -225,8 +237,11 @@ class LookingOver:
     # --- one directory -----------------------------------------------------------------------------------------------
 
     async def _adopt_directories(self, directory: Gfid, path: bytes) -> list[tuple[Gfid, bytes]]:
-        """A namespace gets the directories of the children that are not `doubtful` first. An old disk would put them
-        back to where they were. What fails here is met again by the next walk."""
+        """Adopt the directories of the children that are not `doubtful`, as the first step of a namespace rebuild.
+
+        An outdated disk would put directories back at their old paths. Errors are ignored, as the next walk meets them
+        again.
+        """
         members, there = self.members, dict[Translator, dict[bytes, Entry]]()
         with suppress(OSError):
             for child in members.children_up:
@@ -240,8 +255,7 @@ class LookingOver:
         return []
 
     async def _compare(self, directory: Gfid, path: bytes) -> list[tuple[Gfid, bytes]]:
-        """Compare one directory. Returns the directories in it. What fails ends the comparison of this directory, and
-        not the walk."""
+        """Compare one directory, and return its subdirectories. An error aborts this directory but not the walk."""
         members = self.members
         there: dict[Translator, dict[bytes, Entry]] = {}
         try:
@@ -278,8 +292,12 @@ class LookingOver:
         return inside
 
     async def _entries(self, child: Translator, directory: Gfid) -> dict[bytes, Entry]:
-        """A mirror lists a file without attributes if a person has renamed it on one disk. It makes two files of the
-        two names when a program looks one up. If they were entered before that, a write to one would change both."""
+        """List a directory on a child, by name.
+
+        A mirror lists a file without attributes if it was renamed out of band on one replica. It splits the two names
+        into two files when an application looks one of them up, so such a lookup is made here. If the names were
+        adopted before the split, a write to one would change both.
+        """
         entries = await entries_of(child, self.members.own_call(), directory, True)
         for entry in entries if self.change and child.below else ():
             if entry.iatt is None and entry.kind != DIRECTORY:
@@ -289,7 +307,7 @@ class LookingOver:
         return {each.name: each for each in entries}
 
     async def _names(self, directory: Gfid) -> dict[bytes, tuple[Iatt, Label | None]]:
-        """What the namespace has in a directory."""
+        """Return the attributes and label of each namespace entry in a directory, by name."""
         members, found = self.members, dict[bytes, tuple[Iatt, Label | None]]()
         for entry in await entries_of(members.namespace, members.own_call(), directory):
             loc = Loc(parent=directory, name=entry.name)
@@ -307,13 +325,13 @@ class LookingOver:
     async def _judge(
         self, loc: Loc, path: bytes, iatt: Iatt, label: Label | None, holders: Sequence[Translator]
     ) -> None:
-        """Find out whether a file is on one child, as it should be."""
+        """Check that a file is on exactly one child, and repair or record what is wrong."""
         members = self.members
         labelled = None if label is None else members.child_with(label.disk)
         if (labelled is not None and labelled in members.children_away) or iatt.gfid in self._saved_anew:
             return
         if not holders and any(map(why_maybe_old, members.children if labelled is None else (labelled,))):
-            return  # the copy that is away may have it
+            return  # the offline replica may have it
         if labelled is not None and labelled not in holders and await self._named_by_label(loc, iatt, labelled):
             holders = [labelled, *holders]
         if len(holders) > 1:
@@ -347,19 +365,21 @@ class LookingOver:
         return True
 
     async def _note_not_empty(self, holder: Translator) -> None:
-        """The old copies on a disk that was drained count again if the new ones are lost."""
+        """Clear the `emptied` flag of a drained disk. Its old copies are used again if the migrated ones are lost."""
         if self.change and holder.name in self.members.emptied:
             await set_draining(self.members, holder.name, True)
 
     async def _relabel(self, gfid: Gfid, loc: Loc, before: Label | None, holder: Translator) -> None:
         members = self.members
         async with locked(members, (loc,)):
-            if await label_of(members, gfid) == before:  # else the file has just moved
+            if await label_of(members, gfid) == before:  # otherwise the file has just migrated
                 await write_label(members, gfid, holder, (await holder.lookup(members.own_call(), Loc(gfid))).iatt)
 
     async def _named_by_label(self, loc: Loc, iatt: Iatt, labelled: Translator) -> bool:
-        """Give the file this name on the child of its label, if it has others there. A mover was killed between two of
-        them."""
+        """Link this name on the labelled child if that has the file under other names only.
+
+        This happens when a migration is killed between two links.
+        """
         members = self.members
         if not self.change or iatt.nlink < 2 or not await is_at(members, labelled, iatt.gfid, Loc(iatt.gfid)):
             return False
@@ -374,12 +394,14 @@ class LookingOver:
     async def _join(
         self, loc: Loc, path: bytes, gfid: Gfid, kept: Translator, holders: Sequence[Translator], decided: bool
     ) -> None:
-        """A file is on several children. Copies that are like the one that counts are removed. Others are removed only
-        if a person has `decided` about this very file."""
+        """Resolve a file that is on several children, by removing the copies that are identical to the one on `kept`.
+
+        Copies that differ are removed only if the operator has `decided` about this particular file.
+        """
         members, differing = self.members, dict[Translator, str]()
         async with locked(members, (loc,)):
             if not await is_at(members, kept, gfid, loc):
-                return  # it has just moved
+                return  # it has just migrated
             for child in holders:
                 if child is kept:
                     continue
@@ -400,10 +422,10 @@ class LookingOver:
             self._report("double", path, (kept, *differing), note)
 
     async def _version_on(self, child: Translator, loc: Loc) -> str:
-        """What a person chooses by."""
+        """Describe one version of a file, to help the operator choose."""
         return f"{child.name}: {_version((await child.lookup(self.members.own_call(), loc)).iatt)}"
 
-    # --- strays ------------------------------------------------------------------------------------------------------
+    # --- orphans ------------------------------------------------------------------------------------------------------
 
     async def _enter_strays(
         self,
@@ -412,7 +434,7 @@ class LookingOver:
         names: dict[bytes, tuple[Iatt, Label | None]],
         there: dict[Translator, dict[bytes, Entry]],
     ) -> bool:
-        """Report what only a child has, or adopt it. True if something was adopted."""
+        """Report or adopt the orphans in one directory. Return whether any was adopted."""
         adopted = False
         for child, name, entry in present_ones_first(self.members, there):
             known, gfid = names.get(name), _gfid(entry)
@@ -448,7 +470,7 @@ class LookingOver:
         return adopted
 
     async def _is_saved_anew(self, child: Translator, loc: Loc, path: bytes, gfid: Gfid) -> bool:
-        """Enter what a child has at the name of the file `gfid`, if it was saved anew there, or the file is lost."""
+        """Adopt the child's object at `loc` in place of the file `gfid`, if that is lost or replaced out of band."""
         members = self.members
         if self.change:
             if is_new := await follow_saved_file(members, child, loc, gfid, self.adopt and self._is_wanted(path)):
@@ -461,8 +483,11 @@ class LookingOver:
         return is_new
 
     async def _is_listed_blindly(self, child: Translator, loc: Loc, known: Iatt) -> bool:
-        """A mirror lists a file without attributes while its copies differ. It is the file of the namespace all the
-        same; and if the copies have different objects there, the heal of the mirror tells of it."""
+        """Return whether an entry that was listed without attributes is the file `known`, and so not an orphan.
+
+        A mirror omits the attributes while the file's replicas differ. If the replicas have different objects under the
+        name, the mirror's own heal reports that.
+        """
         try:
             return await is_at(self.members, child, known.gfid, loc)
         except OSError as error:
@@ -471,9 +496,9 @@ class LookingOver:
     # --- after the walk ----------------------------------------------------------------------------------------------
 
     async def _put_in_place(self) -> None:
-        """Give files that a child has under an old name the right one. Files that no child has are lost."""
+        """Rename files that a child has under an old name. Report or discard files that no child has."""
         for gfid, (loc, path, label) in ((gfid, each) for gfid, names in self._missing.items() for each in names):
-            with suppress(OSError):  # a program has removed it meanwhile
+            with suppress(OSError):  # a client has removed it meanwhile
                 for child, old, _ in self._elsewhere.get(gfid, ()) if self.change else ():
                     await self._move(child, gfid, old, loc, path, label)
                 if self.adopt and self._is_wanted(path) and await self._is_lost(gfid, loc):
@@ -499,7 +524,7 @@ class LookingOver:
                         self._report("failed", path, note=str(error))
 
     async def _name_again(self, gfid: Gfid, loc: Loc, path: bytes, label: Label | None) -> None:
-        """fsck or a person may have removed only the name on the disk. Then its handle still has the bytes."""
+        """Relink a file whose name was removed from the disk, by fsck or out of band. Its handle still has the data."""
         members = self.members
         child = None if label is None else members.child_with(label.disk)
         if child is not None and not child.below:
@@ -510,13 +535,16 @@ class LookingOver:
                         self._report("adopted", path, (child,), "that disk had lost only its name")
 
     async def _enter_further_names(self) -> None:
-        """A file can have more names on a child than in the namespace, such as hard links in several directories. Each
-        is a stray, unless the file has just left it for its right one. So is a copy of a file that has since got
-        another name and another child."""
+        """Report or adopt the names that a known file has on a child but not in the namespace.
+
+        Hard links in several directories are one example. Each such name is an orphan, unless the file has just been
+        renamed from it to its right name. So is a copy of a file that has since been renamed and moved to another
+        child.
+        """
         members, changed = self.members, dict[Gfid, bytes]()
         for gfid, places in self._elsewhere.items():
             if gfid in self._missing and not self.change:
-                continue  # a heal moves the file from here to its right name
+                continue  # a real heal would rename the file to its right name
             for child, loc, path in places:
                 try:
                     if await is_at(members, members.namespace, gfid, loc) or not await is_at(members, child, gfid, loc):
@@ -540,7 +568,7 @@ class LookingOver:
             await self._compare(directory, path)
 
     async def _is_named(self, child: Translator, gfid: Gfid) -> bool:
-        """Has a file got the names that it lacked? Else its old one is no further name, which could be entered."""
+        """Return whether the child now has the file's missing names. If not, its old name must not be adopted."""
         return all([await is_at(self.members, child, gfid, loc) for loc, _, _ in self._missing[gfid]])
 
     async def _is_lost(self, gfid: Gfid, loc: Loc) -> bool:
@@ -548,7 +576,7 @@ class LookingOver:
         return found.gfid == gfid and found.is_lost
 
     async def _warn_if_newest(self, loc: Loc, path: bytes, spares: Mapping[str, Iatt]) -> None:
-        """Before a lost file makes way for that of another copy, which may have missed its last changes."""
+        """Log a warning if a lost file is about to be replaced from replicas that missed its last changes."""
         members = self.members
         found = await read_settled(members, lambda: find(members, members.own_call(), loc))
         known = await remembered(members, found)
@@ -557,8 +585,11 @@ class LookingOver:
             log.warning("%s goes back in time: %s", os.fsdecode(path), where)
 
     async def _discard(self, gfid: Gfid, loc: Loc) -> bool:
-        """Remove the name of a lost file. Nobody can change the name meanwhile, so it never belongs to a file that a
-        program has just put there, or that is on a disk which has gone away since."""
+        """Remove the name of a lost file, and return whether it was removed.
+
+        The checks are repeated under the entry lock. So the name never belongs to a file that a client has just put
+        there, or to one on a disk that has since gone offline.
+        """
         members = self.members
         async with locked(members, (loc,)):
             members.require_every_disk()
@@ -592,6 +623,6 @@ def _version(file: Iatt | Label | Remembered) -> str:
 
 
 def _gfid(entry: Entry) -> Gfid | None:
-    """None for an object that another program has made: it has no gfid yet."""
+    """Return the entry's gfid, or None for an object that was created out of band and has none yet."""
     gfid = entry.gfid if entry.iatt is None else entry.iatt.gfid
     return None if entry.iatt is None or gfid == NULL_GFID else gfid

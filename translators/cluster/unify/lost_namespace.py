@@ -1,7 +1,7 @@
-"""An empty namespace over children with files is an error: the namespace was lost, or never built.
+"""Reject an empty namespace over children that have files: the namespace was lost, or never built.
 
-If an empty namespace answered, all files would seem deleted. It is built anew only if a person asks for it, as no child
-can tell whether a file lost its entry with the namespace, or was removed by a client.
+If an empty namespace were served, all files would appear deleted. It is rebuilt only at the operator's request, as no
+child can tell whether a file's entry was lost with the namespace or removed by a client.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from .members import Members
 
 
 async def refuse_lost_namespace(members: Members) -> None:
-    """EIO for a lost namespace.
+    """Raise EIO if the namespace is lost.
 
-    Each call checks this until the namespace has a name, or all children are up and empty. Until then, a child that is
-    down may have files.
+    The check is repeated on every call until the namespace has an entry, or all children are up and empty. Until then,
+    a child that is down may have files.
     """
     if members.namespace_trusted:
         return
@@ -27,7 +27,7 @@ async def refuse_lost_namespace(members: Members) -> None:
         for child in members.children:
             if child in down or await is_empty(child, call):
                 continue
-            if await is_empty(members.namespace, call):  # another client may have made the first name meanwhile
+            if await is_empty(members.namespace, call):  # another client may have created the first entry meanwhile
                 raise fail(
                     errno.EIO,
                     f"{members.name}: the namespace is empty, but {child.name} is not (bring back the disk that had "
@@ -39,7 +39,7 @@ async def refuse_lost_namespace(members: Members) -> None:
 
 
 async def is_empty(node: Translator, call: Call, gfid: Gfid = ROOT_GFID) -> bool:
-    """Whether a directory of this node has no names. In the root, `lost+found` does not count."""
+    """Return whether a directory on this node is empty. In the root, `lost+found` is ignored."""
     fd = Fd(gfid, is_dir=True)
     await node.opendir(call, Loc(gfid), fd)
     try:

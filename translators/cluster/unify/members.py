@@ -1,6 +1,6 @@
-"""The members of a unify are its children and its namespace: which are up, and which answers for an object.
+"""Shared state for the members of a unify (its children and namespace): which are up, and which serves an object.
 
-Most other files of this folder take a `Members`. This file imports only those that need none.
+Most other modules of this package take a `Members`. This module imports only those that do not.
 """
 
 from __future__ import annotations
@@ -30,28 +30,33 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 OWN_PID = -6
-"""The pid of a unify's own calls. A pid below zero tells bricks that a call is no application's."""
+"""The pid of a unify's internal calls. A negative pid tells bricks that the call is not from an application."""
 
 NOT_FOR_ONE_NODE = frozenset(("gfid-req", "link-count"))
-"""Keys of a lookup's xdata that are not passed on, as no single member may answer them: for `gfid-req`, a member would
-give the object a gfid of its own; for `link-count`, a member would count the marked objects of its own index alone."""
+"""Lookup xdata keys that are not forwarded, because no single member can answer them.
+
+For `gfid-req`, a member would assign the object a gfid on its own. For `link-count`, it would count only the objects in
+its own heal index.
+"""
 
 
 @define
 class InodeState:
-    """Facts about one object that later fops need not look up."""
+    """Cached facts about one object, which save lookups in later fops."""
 
     lease: Lease | None = None
-    """Its `place` answers for the object: the holder of a file, the namespace for a directory. Known only as long as
-    the lease is held: then no file moves to another child."""
+    """The lease on the node that serves the object: a file's holder, or the namespace for a directory.
+
+    The location is valid only while the lease is held, as no file migrates during that time.
+    """
     compared: int = -1
-    """Of a directory: the generation in which the copies on the children were last compared with the namespace."""
+    """For a directory: the epoch in which the children were last compared with the namespace."""
     holders_known: bool = False
-    """Of a directory: the last part of a listing needed no labels, so the next one does not ask for them."""
+    """For a directory: the last page of a listing needed no labels, so the next one does not request them."""
     has_intent: bool = False
-    """A change of the object's names is under way, or was left in the middle."""
+    """An operation on the object is in progress or was interrupted."""
     only_listed: bool = False
-    """The place is known from a listing, which does not ask for intents."""
+    """The location came from a listing, which does not check for intents."""
 
 
 class Members:
@@ -59,7 +64,7 @@ class Members:
 
     def __init__(self, unify: Translator, namespace: Translator) -> None:
         self.unify = unify
-        """The node itself. Each fd that is opened through the unify has its place in this node's slot."""
+        """The translator. It is the key in `Fd.slots` for every fd that is opened through the unify."""
         self.name = unify.name
         self.children = unify.children
         self.by_name = {child.name: child for child in unify.children}
@@ -71,54 +76,54 @@ class Members:
         self.inodes: Inodes[InodeState] = Inodes(InodeState)
         self.leases = Leases(unify, namespace, self.own_call)
         self.brief = Call(pid=OWN_PID, attributes=False)
-        """For calls of the unify's own that take no lock, and need no attributes in the reply."""
+        """The call for internal fops that take no lock and need no attributes in the reply."""
         self.journal = Journal(unify, namespace, self.brief)
         self.open_files: dict[Gfid, set[Fd]] = {}
         """The fds of each file that are open through the unify."""
         self.written: set[Gfid] = set()
-        """Files that were written and not flushed: their labels may be out of date."""
+        """Files with unflushed writes, whose labels may be out of date."""
         self.filled = Counter[Translator]()
-        """By child, the bytes of files that were written and flushed since the free space was asked."""
+        """Per child, the total size of the files written and flushed since the last free-space query."""
         self.filled_in_all = 0
-        """The sum of `filled`: each new file asks for it, also with many children."""
+        """The sum of `filled`, cached because every create reads it and there may be many children."""
         self.last_size = 0
-        """Of the file that was written and flushed last. The next one may be as long."""
+        """The size of the last file that was written and flushed; an estimate for the next one."""
         self.change: ReplyFuture[None] = ReplyFuture()
-        """Settled by the first change after a milestone (see milestones.py)."""
+        """Resolved by the first change since the generation number was last advanced (see `pass_milestone`)."""
         self.generation = 0
-        """Grows each time that a member comes up, as it may have missed changes while it was down."""
+        """The epoch. Incremented whenever a member comes up, as it may have missed changes while it was down."""
         self.turns = 0
-        """Grows each time that a member comes or goes."""
+        """Incremented whenever a member goes up or down."""
         self.looking: ReplyFuture[None] | None = None
-        """A look at the disks (see looking.py), perhaps over."""
+        """The latest run of `look_at_disks`, which may have finished."""
         self.looked = -1
-        """The generation in which the last look began."""
+        """The epoch in which that run began."""
         self.all_asked = False
-        """Each child that was up then has said which disk it has. False while a look is under way."""
+        """Whether every child that was up then has reported its disk id. False while the run is in progress."""
         self.disks: dict[str, str] = {}
-        """By the name of each child, the id of its disk, as far as it is known."""
+        """The disk id of each child by name, where known."""
         self.draining: set[str] = set()
-        """The names of children that get no new files, as a person empties them."""
+        """The names of the children that are being drained, and so get no new files."""
         self.emptied: set[str] = set()
-        """Those of which all files have gone."""
+        """The names of the children whose drain has finished."""
         self.may_have_lost = False
-        """A disk was given up or a file was found lost, and no heal has found since that all files are there."""
+        """A disk was given up or a file was found to be lost, and no heal has since found all files."""
         self.has_too_few_copies = False
-        """Files are on a single disk though their pattern names a mirror, as they were there before or were renamed."""
+        """Some files are on a single disk although their pattern names a mirror: they predate it or were renamed."""
         self.before_new_name: Callable[[Translator, bytes], Awaitable[None]] | None = None
-        """Called with the holder of a file that is about to get this name."""
+        """Called with the holder and the new name before a file is renamed or linked."""
         self.may_have_doubles = False
-        """A heal has found a file with other bytes on two children, and none has found since that there is none."""
+        """A heal found different versions of a file on two children, and no later heal has found the volume clean."""
         self.kept_out: dict[str, str] = {}
-        """By the name of a child that is up and takes no part, the reason."""
+        """The reason for each quarantine, by child name. A quarantined child is up but not used."""
         self.readers: dict[Translator, Translator] = {}
-        """By a child that is away while its files are rescued, the node that reads its disk."""
+        """For each offline child whose files are being rescued, the node that reads its disk."""
         self.doubtful: Collection[str] = ()
-        """While the namespace is built anew: the names of the children that may be old states of themselves."""
+        """During a namespace rebuild: the names of the children that may be outdated."""
         self.older: Collection[str] | None = None
-        """Those that are known to be. None: this program has built no lost namespace anew."""
+        """The children that are known to be outdated. None unless this process has rebuilt a lost namespace."""
         self.namespace_trusted = False
-        """True once the namespace is known not to be lost (see lost_namespace.py)."""
+        """True once the namespace is known not to be lost (see `refuse_lost_namespace`)."""
         self.owner_salt = b""
         """Random, so that the lock owners of two clients differ."""
         self._owners = itertools.count(1)
@@ -126,17 +131,17 @@ class Members:
 
     @cached_property
     def is_alone(self) -> bool:
-        """Do all changes on the members go through this unify? Then nothing that it knows can be outdated."""
+        """Whether all changes to the members go through this unify. If so, its cached state is never stale."""
         return reached_only_through(self.unify) and not any(node.remote for node in children_first(self.unify))
 
     @cached_property
     def answer_at_once(self) -> bool:
-        """Is every member a disk of this program's own whose fops never wait?"""
+        """Whether access is exclusive and every member is a local brick whose fops never suspend."""
         return self.is_alone and all(type(node) is Posix and not node.works_apart for node in self.nodes)
 
     @cached_property
     def own_disks(self) -> Collection[Translator]:
-        """The children that are one disk each, if no other program uses any member."""
+        """The children that consist of a single disk. Empty unless access is exclusive."""
         single = {child for child in self.children if all(len(node.below) < 2 for node in children_first(child))}
         return single if self.is_alone else ()
 
@@ -153,64 +158,64 @@ class Members:
         return self.looked == self.generation and self.all_asked and self.namespace_trusted
 
     def take_change(self) -> bool:
-        """Was something changed since the last call?"""
+        """Return whether anything has changed since the last call."""
         if not self.change.settled:
             return False
         self.change = ReplyFuture()
         return True
 
     def without_own(self, xdata: Xdata | None) -> Xdata | None:
-        """Extended attributes, as a reply has them, without those of the unify itself."""
+        """Return the xdata of a reply without the unify's internal xattrs."""
         if not xdata or self.keys.all.isdisjoint(xdata):
             return xdata
         return {key: value for key, value in xdata.items() if key not in self.keys.all}
 
-    # --- which are up ------------------------------------------------------------------------------------------------
+    # --- member state -------------------------------------------------------------------------------------------------
 
     @property
     def children_up(self) -> list[Translator]:
-        """Those that take part."""
+        """The active children: up and not quarantined."""
         return [child for child in self.children if child.state is State.UP and child.name not in self.kept_out]
 
     @property
     def children_away(self) -> list[Translator]:
-        """Those that are down or kept out."""
+        """The offline children: down or quarantined."""
         return [child for child in self.children if child.state is not State.UP or child.name in self.kept_out]
 
     def disk_of(self, child: Translator) -> str:
-        """ "" if the disk has no id."""
+        """Return the child's disk id, or "" if it has none."""
         return self.disks.get(child.name, "")
 
     def child_with(self, disk: str) -> Translator | None:
-        """The child that has, or should have, the disk with this id."""
+        """Return the child that has, or should have, the disk with this id."""
         return next((child for child in self.children if disk and self.disks.get(child.name) == disk), None)
 
     @property
     def left_out(self) -> set[str]:
-        """The names of disks with files that the spec does not name."""
+        """The names of the disks that may have files but are not in the spec."""
         in_spec = {child.name for child in self.children}
         return {name for name, id in self.disks.items() if id} - in_spec - self.emptied
 
     def is_away(self, disk: str) -> bool:
-        """Whether the disk with this id may come back. "": any disk."""
+        """Return whether the disk with this id is offline, and so may return. For "", whether any child is."""
         away = self.children_away
         return bool(away) if not disk else self.child_with(disk) in away
 
     def require_up(self, *nodes: Translator) -> None:
-        """ENOTCONN unless all these nodes take part. Changes check this before their first step."""
+        """Raise ENOTCONN unless all these nodes are active. Operations check this before their first step."""
         for node in nodes:
             if node.state is not State.UP or node.name in self.kept_out:
                 away = [node for node in nodes if node.state is not State.UP or node.name in self.kept_out]
                 raise fail(errno.ENOTCONN, f"{self.name}: {', '.join(map(self.why_away, away))}")
 
     def require_present_state(self, *nodes: Translator) -> None:
-        """ENOTCONN unless all these nodes take part, and none is a mirror that may show an old state."""
+        """Raise ENOTCONN unless all these nodes are active and none is a mirror that may be stale."""
         self.require_up(*nodes)
         for why in filter(None, map(why_maybe_old, nodes)):
             raise OSError(errno.ENOTCONN, "nothing is done", why)
 
     def require_every_disk(self) -> None:
-        """ENOTCONN unless every disk is here that a file may be on, also one that the spec does not name."""
+        """Raise ENOTCONN unless every disk that may have files is available, including those not in the spec."""
         self.require_present_state(*self.nodes)
         if self.left_out:
             name = min(self.left_out)
@@ -224,7 +229,7 @@ class Members:
         return f"{node.name} down{f' ({reasons})' if reasons else ''}"
 
     def keep_out(self, reasons: dict[str, str]) -> None:
-        """Do without these children, and with all others. What was known of objects there is forgotten."""
+        """Quarantine exactly these children, and invalidate the cached locations on them."""
         self.kept_out = reasons
         for child in self.children:
             if child.name in reasons:
@@ -233,11 +238,14 @@ class Members:
     async def ask_children(
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> list[Outcome[R]]:
-        """Call a fop on every child. One that is kept out answers ENOTCONN, as one that is down does: its empty disk
-        would say that it has no files."""
+        """Call a fop on every child.
+
+        A quarantined child is not called, and yields ENOTCONN like one that is down. Its empty disk would claim to have
+        no files.
+        """
         if not self.kept_out:
             return await dead_as_away(await fan_out(self.children, fop, *args, **kwargs))
-        away = {child: self.why_away(child) for child in self.children if child.name in self.kept_out}  # as it is now
+        away = {child: self.why_away(child) for child in self.children if child.name in self.kept_out}  # a snapshot
         asked = [child for child in self.children if child not in away]
         answers = iter(await dead_as_away(await fan_out(asked, fop, *args, **kwargs)))
         return [
@@ -245,53 +253,57 @@ class Members:
             for child in self.children
         ]
 
-    # --- where an object is ------------------------------------------------------------------------------------------
+    # --- cached locations ---------------------------------------------------------------------------------------------
 
     def known_place(self, gfid: Gfid) -> Translator | None:
-        """The node that answers for an object; None if a lookup has to find out, or to say that the node is down."""
+        """Return the node that serves an object, or None if it is not cached or is down, so that a lookup is needed."""
         lease = self.known_lease(gfid)
         return None if lease is None else lease.place
 
     def known_lease(self, gfid: Gfid) -> Lease | None:
-        """The same, with the lease under which it is known."""
+        """Like `known_place`, but return the lease under which the location is cached."""
         state = self.inodes.known(gfid)
         if state is None or (lease := state.lease) is None or not lease.held or lease.place.state is not State.UP:
             return None
         return lease
 
     def settled_place(self, gfid: Gfid) -> Translator | None:
-        """The same for an object that is sure to have no intent: its last change was complete, and no other program can
-        have begun one since."""
+        """Like `known_place`, but only for an object that certainly has no intent.
+
+        That is the case if its last operation completed and no other process can have started one since.
+        """
         state = self.inodes.known(gfid)
         is_settled = state is not None and not (state.has_intent or state.only_listed) and self.is_alone
         return self.known_place(gfid) if is_settled else None
 
     def remember_place(self, gfid: Gfid, place: Translator | None, since: int) -> Lease | None:
-        """`since`: the number of the newest lease when the search for the object began. Returns the lease of the place,
-        if it was held by then."""
+        """Cache an object's location. Return the lease on `place`, if it was held when the search began.
+
+        `since` is the number of the newest lease at that time.
+        """
         state = self.inodes[gfid]
         state.lease, state.only_listed = self.leases.known_since(place, since), False
         return state.lease
 
     def count_filled(self, holder: Translator, size: int) -> None:
-        """A file has got its contents. They count against the room of its disk."""
+        """Count a newly written file against the free space of its holder."""
         self.filled[holder] += size
         self.filled_in_all += size
         self.last_size = size
 
     def new_id(self) -> str:
-        """The id of a new disk, as hexadecimal digits."""
+        """Return a new disk id, in hexadecimal."""
         return self.unify.seams.new_gfid().hex()
 
     # --- calls -------------------------------------------------------------------------------------------------------
 
     def own_call(self, xdata: Xdata | None = None) -> Call:
-        """A call of the unify's own. Each has another lock owner."""
+        """Return a call for an internal fop, with a unique lock owner."""
         return Call(pid=OWN_PID, lk_owner=self.owner_salt + next(self._owners).to_bytes(8, "big"), xdata=xdata)
 
 
 def for_one_node(call: Call) -> Call:
-    """The same call without the keys that no single node may answer."""
+    """Return `call` without the xdata keys in `NOT_FOR_ONE_NODE`."""
     if not call.xdata or NOT_FOR_ONE_NODE.isdisjoint(call.xdata):
         return call
     return call.with_xdata({key: value for key, value in call.xdata.items() if key not in NOT_FOR_ONE_NODE})

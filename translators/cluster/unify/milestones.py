@@ -1,18 +1,20 @@
-"""Milestones: a number that grows as the volume changes. A disk or a namespace with too low a number is an older state
-of itself: it was restored from a backup, or it has turned up after another one took its place. Nothing else shows that.
+"""Generation numbers, which detect a rolled-back disk or namespace.
 
-While a program changes something, the volume passes a milestone now and then, and one more when the program ends:
+The number grows as the volume changes. A member whose number is too low was restored from a backup, or has reappeared
+after it was replaced. There is no other way to detect that.
 
-1. The number on the root of the namespace goes up by one, and is synced.
-2. Each disk that is up gets this number on its root, and is synced.
-3. The namespace notes which disks have it.
+A process that makes changes advances the number periodically, and once more when it exits:
 
-So a disk with a higher number than the namespace has seen a later namespace. A disk with a lower number than is noted
-of it has gone back in time. If the program is killed between two steps, neither is said wrongly.
+1. The number on the root of the namespace is incremented and synced.
+2. The new number is written to the root of each disk that is up, and synced.
+3. The namespace records which disks have it.
 
-Only members of this machine that are no mirrors pass milestones. A mirror finds out itself if a copy has gone back; and
-two copies that were each used alone would differ in these numbers, which a person would have to decide. A namespace
-that is built anew gives its first number to all disks.
+So a disk with a higher number than the namespace has seen a later namespace, and a disk with a lower number than is
+recorded for it was rolled back. A crash between two steps causes neither condition.
+
+Only local members that are not mirrors are advanced. A mirror detects a rolled-back replica itself. Also, two replicas
+that were each used alone would have different numbers, a conflict that the operator would have to resolve. A rebuilt
+namespace writes its first number to all disks.
 """
 
 from __future__ import annotations
@@ -35,21 +37,21 @@ from .members import Members
 log = logging.getLogger("volgraph")
 
 FIRST_SECONDS = 2.0
-"""The least time from a change to the next milestone. A shorter program passes only one, at its end."""
+"""Minimum delay from a change to the next advance. A process that exits sooner advances only once, on exit."""
 PAUSE_SECONDS = 600.0
-"""The least time between two milestones."""
+"""Minimum interval between two advances."""
 NEW_NAMESPACE = 1 << 20
-"""A namespace that is built anew begins so far ahead. The old one may have a higher number than all disks."""
+"""A rebuilt namespace starts this far ahead, as the old one may have a higher number than all disks."""
 
 _NUMBER = struct.Struct(">Q")
 _NOTE = struct.Struct(">8sQ")
-"""The beginning of a disk's id, and its number. All xattrs of a root have 4 KiB on ext4."""
+"""A prefix of a disk id, and the disk's number. Kept short: on ext4, all xattrs of a root share 4 KiB."""
 _NUMBER_MAX = 1 << 62
 
 
 @frozen
 class Notes:
-    """What stands on the root of the namespace."""
+    """The generation numbers stored on the root of the namespace: its own, and one per disk."""
 
     own: int = 0
     of_disks: Mapping[bytes, int] = field(factory=dict)
@@ -65,12 +67,12 @@ class Notes:
         return _NUMBER.pack(self.own) + b"".join(_NOTE.pack(*each) for each in self.of_disks.items())
 
     def of(self, disk: str) -> int:
-        """The number that the disk with this id has at least."""
+        """Return the lowest number that the disk with this id may have."""
         return self.of_disks.get(_short(disk), 0)
 
 
 def number_on_disk(members: Members, xdata: Xdata | None) -> int:
-    """From a lookup of a child's root."""
+    """Return the generation number from the xdata of a lookup of a child's root."""
     return _number(_raw(xdata, members.keys.milestone))
 
 
@@ -80,7 +82,7 @@ def _raw(xdata: Xdata | None, key: str) -> bytes:
 
 
 def _number(raw: bytes) -> int:
-    """0 for what is no such number."""
+    """Decode a generation number, or return 0 if it is invalid."""
     number = int.from_bytes(raw, "big")
     return number if len(raw) == _NUMBER.size and number < _NUMBER_MAX else 0
 
@@ -90,18 +92,18 @@ def _short(disk: str) -> bytes:
 
 
 async def pass_milestones(members: Members) -> None:
-    """For as long as the volume is open."""
+    """Advance the generation number after changes, for as long as the volume is open."""
     not_before = -math.inf
     while True:
         await members.change
         await members.clock.sleep(max(FIRST_SECONDS, not_before - members.clock.monotonic()))
-        with suppress(OSError):  # ENOTCONN: a program on asyncio has cancelled all its tasks
+        with suppress(OSError):  # ENOTCONN: an asyncio application has cancelled all its tasks
             await members.tasks.start(pass_milestone(members))
         not_before = members.clock.monotonic() + PAUSE_SECONDS
 
 
 async def pass_milestone(members: Members) -> None:
-    """If something was changed since the last one. What cannot be written is left to the next one."""
+    """Advance the generation number if anything has changed. A failed write is left to the next advance."""
     if not members.take_change() or not members.knows_its_disks or not _passes(members.namespace):
         return
     with suppress(OSError):
@@ -111,7 +113,7 @@ async def pass_milestone(members: Members) -> None:
             notes = attrs.evolve(before, own=before.own + 1)
             await _write(members, notes)
             await synced(members.namespace)
-            if not members.knows_its_disks:  # another disk may have been put in meanwhile
+            if not members.knows_its_disks:  # a disk may have been swapped meanwhile
                 return
             disks = [child for child in members.children_up if members.disk_of(child) and _passes(child)]
             noted = {_short(id): notes.of(id) for id in members.disks.values() if id}
@@ -124,8 +126,11 @@ def _passes(member: Translator) -> bool:
 
 
 def find_older(members: Members, numbers: Mapping[Translator, int]) -> None:
-    """Before the namespace is built anew. Only the lost one knew whether a disk with a lower number was merely away. If
-    the numbers tell nothing, mirrors count for more than single disks: they are away less often."""
+    """Set `members.older` and `members.doubtful` before the namespace is rebuilt.
+
+    Only the lost namespace knew whether a disk with a lower number was merely offline. If the numbers are inconclusive,
+    mirrors are trusted over single disks, as they are offline less often.
+    """
     single = [child for child in numbers if _passes(child)]
     older = [child for child in single if 0 < numbers[child] < max(numbers.values())]
     for child in older:
@@ -139,7 +144,7 @@ def find_older(members: Members, numbers: Mapping[Translator, int]) -> None:
 
 
 async def begin_ahead(members: Members, highest: int, disks: Sequence[Translator]) -> Notes:
-    """The namespace is built anew: from now on each earlier one is too old for these disks."""
+    """Start a rebuilt namespace far enough ahead that these disks reject every earlier namespace."""
     notes = Notes(highest + NEW_NAMESPACE)
     await _write(members, notes)
     await synced(members.namespace)
@@ -148,7 +153,7 @@ async def begin_ahead(members: Members, highest: int, disks: Sequence[Translator
 
 
 async def tell(members: Members, disks: Sequence[Translator], number: int) -> list[Translator]:
-    """Give these children the number. Returns those that have it on their disks."""
+    """Write the generation number to these children, and return those on which it is durable."""
 
     async def told(child: Translator) -> bool:
         try:

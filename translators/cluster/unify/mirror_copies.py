@@ -1,8 +1,8 @@
-"""Two copies of one mirror cannot be two disks of a unify, and one copy cannot stand for its mirror.
+"""Reject children that are replicas of a mirror: two replicas as two disks, or one replica in place of its mirror.
 
-One copy alone may have old files, and no mirror is there to tell. Two have the same files under the same gfids. A
-unify would take each file for one that is there twice, and empty one of the disks; and if one copy has missed changes,
-it might keep the old bytes.
+A single replica may be stale, and there is no mirror to detect it. Two replicas have the same files under the same
+gfids. A unify would treat every file as a duplicate and empty one of the disks, and if one replica had missed changes,
+it might keep the stale data.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from .members import Members
 
 
 async def second_copies(members: Members, new: Collection[str]) -> dict[str, str]:
-    """By the name of each new child that has files as a copy of a mirror: the other child that is a copy of it."""
+    """Map each new, non-empty child that is a replica of the same mirror as another child to that other child."""
     up = sorted((child for child in members.children if child.state is State.UP), key=lambda child: child.name in new)
     outcomes = await fan_out(up, Translator.lookup, members.own_call({"list-xattr": 1}), ROOT_LOC)
     copy_of, found = dict[bytes, str](), dict[str, str]()
@@ -34,13 +34,13 @@ async def second_copies(members: Members, new: Collection[str]) -> dict[str, str
 
 
 async def is_one_of_several_copies(members: Members, child: Translator) -> bool:
-    """Is the child a disk of a mirror that has other disks? A mirror itself shows no such ids."""
+    """Return whether the child is one replica of a mirror that has others. A mirror itself exposes no replica ids."""
     reply = await child.lookup(members.own_call({"list-xattr": 1}), ROOT_LOC)
     return any(sum(map(any, everyone)) > 1 for _, *everyone in _ids_in_mirrors(reply.xdata))
 
 
 def _ids_in_mirrors(xattrs: Xdata | None) -> list[list[bytes]]:
-    """For each mirror of which this root is a copy: its own id, and then those of all copies."""
+    """Return one list for each mirror of which this root is a replica: its own id, then the ids of all replicas."""
     found = (xattrs or {}).items()
     values = [bytes(value) for key, value in found if key.startswith(AFR_PREFIX) and key.endswith(ID_SUFFIX)]
     lists = [[value[at : at + ID_BYTES] for at in range(0, len(value), ID_BYTES)] for value in values]

@@ -1,5 +1,8 @@
-"""A child of a unify may be a mirror. It answers like a single disk, also while a copy is missing or its copies differ.
-So a step that cannot be taken back, such as the removal of a file that has moved, asks the mirror itself first."""
+"""Safety checks for a member that is a mirror.
+
+A mirror replies like a single disk, even while a replica is missing or its replicas differ. So an irreversible step,
+such as removing the old copy of a migrated file, queries the mirror first.
+"""
 
 from __future__ import annotations
 
@@ -12,17 +15,19 @@ if TYPE_CHECKING:
 
 
 def mirrors_in(member: Translator) -> list[Afr]:
-    """The mirrors in a member that are up, the lowest first."""
+    """Return the mirrors within a member that are up, lowest first."""
     if not member.below:
         return []
-    from volgraph.translators.cluster.afr import Afr  # here: many volumes have none
+    from volgraph.translators.cluster.afr import Afr  # lazy import: many volumes have no afr
 
     return [node for node in children_first(member) if isinstance(node, Afr) and node.state is State.UP]
 
 
 def why_maybe_old(member: Translator) -> str:
-    """Why a member may show an old state, and what helps. "" unless a mirror in it lacks a copy that may have taken
-    changes without the others."""
+    """Return why a member may be stale, with the next step.
+
+    The result is "" unless a mirror in the member is missing a replica that may have accepted changes on its own.
+    """
     for mirror in mirrors_in(member):
         copies = mirror.copies
         wanted = {number for number in range(len(mirror.children)) if not mirror.known.is_unlisted(number)}
@@ -35,7 +40,7 @@ def why_maybe_old(member: Translator) -> str:
 
 
 async def have_copies_in_conflict(member: Translator, gfid: Gfid) -> bool:
-    """Compare all bytes of a file's copies. A read shows one of them, and that may be the one that has rotted."""
+    """Return whether a file's replicas conflict, comparing all bytes. A read might return the corrupted replica."""
     for mirror in mirrors_in(member):
         if (await mirror.heal(gfid, full=True)).split_brain:
             return True

@@ -1,7 +1,7 @@
-"""Directories that a child has under an old path, as it was restored from a backup. A heal moves them.
+"""Move directories that a child has at an old path, for example after it was restored from a backup.
 
-Files are found by the gfid of their directory, so they can be read meanwhile. But the directory that the child still
-has them in cannot be removed, and the child cannot be drained.
+Files are found by the gfid of their directory, so they are readable in the meantime. But the old parent directory
+cannot be removed, and the child cannot be drained.
 """
 
 from __future__ import annotations
@@ -21,16 +21,19 @@ from .strays import free_names
 
 @define
 class MisplacedDirectories:
-    """What one walk has seen of them."""
+    """The misplaced directories seen during one walk."""
 
     members: Members
     found: dict[tuple[Translator, Gfid], Loc] = field(factory=dict)
-    """Where children have directories that the namespace has elsewhere."""
+    """The actual location of each directory that a child has in another place than the namespace."""
     wanted: list[tuple[Translator, Gfid, Loc, bytes]] = field(factory=list)
-    """Where children lack directories, with the paths. Those above come first, so none is moved into itself."""
+    """Where children lack directories, with paths. Parents come first, so no directory is moved into itself."""
 
     async def move(self, failed: Callable[[bytes, Translator, OSError], object]) -> bool:
-        """True if there were any. Then another walk may find more, and makes the empty ones that have made way."""
+        """Move the misplaced directories, and return whether there were any.
+
+        If so, another walk may find more, and it recreates the empty directories that were removed to free a name.
+        """
         misplaced = [each for each in self.wanted if each[:2] in self.found and not why_maybe_old(each[0])]
         for child, gfid, new, path in misplaced:
             self.members.inodes[gfid].compared = -1
@@ -44,7 +47,7 @@ class MisplacedDirectories:
         members, old = self.members, self.found[child, gfid]
         async with locked(members, (old, new)):
             if await is_at(members, members.namespace, gfid, new) and await is_at(members, child, gfid, old):
-                for aside in await free_names(members, (child,), new, (gfid,)):  # it may have to move, too
+                for aside in await free_names(members, (child,), new, (gfid,)):  # it may be misplaced as well
                     other = (await child.lookup(members.own_call(), aside)).iatt.gfid
                     self.found[child, other] = aside
                 await child.rename(members.own_call(), self.found[child, gfid], new)

@@ -1,7 +1,7 @@
-"""An afr above a unify keeps a record there of the changes that other copies missed (see graph/missed.py).
+"""Route the journal of missed changes that an afr above stores on a unify (see `volgraph.graph.missed`).
 
-The record is kept beside the afr's counters: for a file on its holder, for a directory on the namespace. The record of
-a removed file has the file's size and time. Only the holder can tell them: the namespace has an empty stand-in.
+The journal is stored with the afr's counters: on the holder for a file, and on the namespace for a directory. The
+record of a removed file includes its size and mtime. Only the holder can supply them, as the namespace entry is empty.
 """
 
 from __future__ import annotations
@@ -19,8 +19,10 @@ R = TypeVar("R", Removed, Renamed)
 
 
 async def place_of_record(members: Members, call: Call) -> Translator:
-    """The node with the record that a getxattr or removexattr of the root is about. The record of a directory stays on
-    the namespace after the directory is removed."""
+    """Return the member that has the journal addressed by a getxattr or removexattr on the root.
+
+    A directory's journal remains on the namespace after the directory is removed.
+    """
     gfid, _ = object_of(call.asked(MISSED_KEY))
     try:
         place, _ = await place_of(members, members.own_call(), Loc(gfid))
@@ -32,12 +34,12 @@ async def place_of_record(members: Members, call: Call) -> Translator:
 
 
 def question_of(call: Call) -> Xdata | None:
-    """The xdata that asks which object stood at a name; None if the caller does not ask."""
+    """Return the xdata that requests the previous object at a name, or None if the caller did not request it."""
     return None if call.asked(STOOD_KEY) is None else {STOOD_KEY: 1}
 
 
 def with_stood(reply: R, *held: Removed | Renamed) -> R:
-    """The namespace's reply, with the holders' descriptions of the files that stood at the names."""
+    """Return the namespace's reply, with the holders' descriptions of the files previously at the names."""
     if reply.xdata and STOOD_KEY in reply.xdata:
         others = {key: value for key, value in reply.xdata.items() if key != STOOD_KEY}
         told = [each.xdata[STOOD_KEY] for each in held if each.xdata and STOOD_KEY in each.xdata]

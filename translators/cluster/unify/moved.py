@@ -1,4 +1,4 @@
-"""What a drain or a balance moves, and how far it is."""
+"""Records and progress reporting for drain and balance."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from volgraph.graph import Gfid, Loc
 from volgraph.graph.lazy_attrs import define, field, frozen
 
 NEXT_TARGET = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EFBIG, errno.EIO, errno.ENOTCONN))
-"""Errors of a child after which the file is offered to the next one."""
+"""Errors from a target after which the next candidate is tried."""
 
 ROUNDS = 8
-"""How often a child is gone through at most."""
+"""Maximum number of passes over a child."""
 
 
 @frozen
 class Left:
-    """A file that has stayed, and why."""
+    """A file that was not migrated, and the reason."""
 
     path: bytes
     why: str
@@ -25,7 +25,7 @@ class Left:
 
 @define
 class Moved:
-    """How far a drain or balance is. `total` and `total_bytes` are what it has found to do."""
+    """The progress of a drain or balance. `total` and `total_bytes` are the work found so far."""
 
     files: int = 0
     bytes: int = 0
@@ -33,12 +33,12 @@ class Moved:
     total_bytes: int = 0
     left: list[Left] = field(factory=list)
     more_copies: int = 0
-    """Files that stay, as they have more copies here than the children would keep to which they should go."""
+    """Number of files that stay because the children where they belong would keep fewer replicas."""
 
 
 @frozen
 class File:
-    """A name on a child, with the path for people."""
+    """One name of a file on a child. `path` is for messages."""
 
     loc: Loc
     path: bytes

@@ -1,11 +1,11 @@
-"""Rename: first in the namespace, then on the holder (a directory: on all children). A file that is replaced goes last.
+"""Rename: first in the namespace, then on the holder (for a directory, on all children). A replaced file goes last.
 
-The intent has both names, and the gfid of the object that stood at the new one. After the step in the namespace, every
-client sees the object at its new name and finds the contents by gfid, whichever name they still have on storage.
+The intent has both names and the gfid of the replaced object. Once the namespace has applied the rename, every client
+sees the object under its new name. The data is found by gfid, whichever name it still has on the child.
 
-If a holder then fails, and the move has replaced nothing, the move is undone. A move that has replaced something cannot
-be undone, as the namespace has lost the replaced name. Then the next client that meets the intent completes the move; a
-full holder does it when it has room.
+If a holder then fails and nothing was replaced, the rename is rolled back. A rename that replaced an object cannot be
+rolled back, as the namespace has lost the replaced entry. The next client that sees the intent completes it; a full
+holder applies it once it has free space.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
         members.require_up(*movers, *(() if target is None else holders_at(target)))
         for each in filter(None, (source, target)):
             if each.trouble is not None and each.is_away and question_of(call) is not None:
-                raise each.trouble  # an afr above has to know what stood there
+                raise each.trouble  # an afr above needs the description of the previous object
         if target is not None:
             await follow_open_files(members, target.gfid)
         ours = {source.gfid} if target is None else {source.gfid, target.gfid}
@@ -61,7 +61,10 @@ async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
 
 
 async def _stay(members: Members, call: Call, old: Loc, new: Loc, source: Found, target: Found) -> Renamed:
-    """Both are names of one object, so nothing changes. Only the holder of a file can tell an afr what stands there."""
+    """Handle a rename between two names of one object, which changes nothing.
+
+    The holder is still called if an afr requests a description of the file, as only the holder can supply it.
+    """
     moved, held = await members.namespace.rename(call, old, new), list[Renamed]()
     if source.holder is not None and source.named and target.named and question_of(call) is not None:
         held.append(await source.holder.rename(call, old, new))
@@ -70,7 +73,7 @@ async def _stay(members: Members, call: Call, old: Loc, new: Loc, source: Found,
 
 
 async def _owe(members: Members, old: Loc, new: Loc, source: Found, target: Found | None) -> None:
-    """Write down what children miss that are away."""
+    """Add backlog entries for the offline children that miss the rename."""
     if source.is_dir:
         await owe_for(members, source.gfid, members.children_away, old, new)
     await owe_file(members, source, old, new)
@@ -99,9 +102,10 @@ async def _move(
         raise
     outcomes = await fan_out(movers, Translator.rename, call, old, new)
     if any(each.ok for each in outcomes) if source.is_dir else target is not None:
-        # A full disk moves it later, as one that is away does. So does one that is back and still lacks the old name.
+        # Like an offline disk, a full one applies the rename later. So does one that has returned and still lacks the
+        # old name.
         later = [each.child for each in outcomes if each.errno in {*NO_ROOM, *ABSENT}]
-        if source.is_dir:  # and one that has just died
+        if source.is_dir:  # so does a disk that has just failed
             failed = await dead_as_away([each for each in outcomes if each.errno != errno.ENOTCONN])
             later += [each.child for each in failed if each.errno == errno.ENOTCONN]
         await owe_for(members, source.gfid, later, old, new)
@@ -125,14 +129,16 @@ async def _move(
         try:
             held.append(await holder.unlink(members.own_call(question_of(call)), new))
         except OSError:
-            return _reply(moved, source, held)  # the intent stays: the next client that meets it removes the old file
+            return _reply(moved, source, held)  # the intent stays: the next client to see it removes the old file
     await withdraw(members, source.gfid)
     return _reply(moved, source, held)
 
 
 def _reply(moved: Renamed, source: Found, held: Sequence[Removed | Renamed]) -> Renamed:
-    """The namespace's reply. For a file, with the holder's attributes, and the holders' descriptions of the files that
-    stood at the two names."""
+    """Return the namespace's reply, completed for a file with data from the holders.
+
+    They supply the attributes, and the descriptions of the files previously at the two names.
+    """
     if source.held is None:
         if source.label is not None:
             moved.iatt = source.label.on(moved.iatt)

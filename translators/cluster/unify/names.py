@@ -1,14 +1,17 @@
-"""The fops that make and remove names. Each is several steps, on the namespace and on storage, in this order:
+"""The fops that create and remove directory entries.
 
-- a new file: first its entry in the namespace, then the file on one child (see new_files.py);
-- a new directory: first in the namespace, then on all children;
-- a name that goes: first on the holder (a directory: on all children), then in the namespace.
+Each takes several steps on the namespace and the children, in this order:
 
-So storage never has a name that the namespace lacks. moving.py has the order for a rename.
+- New file: the namespace entry first, then the file on one child (see `NewFile`).
+- New directory: the namespace first, then all children.
+- Removal: the holder first (for a directory, all children), then the namespace.
 
-Before the first step, these fops are ENOTCONN if the namespace, a holder that they need or, for a directory, any child
-is down. If a later step fails, the change is undone where that is safe. If the client dies in the middle, the next
-client that meets the intent completes or undoes the change (see transaction.py).
+So they leave no name on a child that the namespace lacks, unless the backlog records it. Rename has its own order.
+
+These fops raise ENOTCONN before the first step if the namespace, or a holder that they need, is down. An offline child
+that misses a mkdir, rmdir or unlink gets a backlog entry. If a later step fails, the operation is rolled back where
+that is safe. If the client crashes midway, the next client that sees the intent completes or rolls back the operation
+(see `settle`).
 """
 
 from __future__ import annotations
@@ -69,8 +72,11 @@ async def link(members: Members, call: Call, old: Loc, new: Loc) -> Made:
 
 
 async def unlink(members: Members, call: Call, loc: Loc, xflags: int) -> Removed:
-    """The name of a lost file can be removed, too, while all children are up: then each is sure to lack the file. A
-    file that is on two children goes from both."""
+    """Remove a name of a file.
+
+    This also works for a lost file, which counts as lost only while all children are up and certainly lack it. A file
+    that is on two children is removed from both.
+    """
 
     async def work() -> Removed:
         members.require_up(members.namespace)
@@ -80,7 +86,7 @@ async def unlink(members: Members, call: Call, loc: Loc, xflags: int) -> Removed
         refuse_others(expected_by(call), found.gfid)
         holders = holders_at(found)
         if found.trouble is not None and found.is_away and question_of(call) is not None:
-            raise found.trouble  # an afr above has to know what stood there
+            raise found.trouble  # an afr above needs the description of the removed file
         if found.gfid in members.open_files:
             await follow_open_files(members, found.gfid)
         for twin in found.twins:
@@ -125,7 +131,7 @@ async def mkdir(members: Members, call: Call, loc: Loc, mode: int, umask: int) -
         for outcome in outcomes:
             if outcome.errno == errno.EEXIST:
                 await put_directory(members, outcome, with_gfid, loc, mode, umask)
-        # A child that is away or full, or that lacks the directory above, gets this one later.
+        # A child that is offline or full, or lacks the parent directory, gets the directory later.
         missed = {errno.ENOTCONN, *ABSENT, *(NO_ROOM if any(each.ok for each in outcomes) else ())}
         later = [each for each in outcomes if each.errno in missed]
         error = first_error(each for each in outcomes if each not in later)
@@ -133,7 +139,7 @@ async def mkdir(members: Members, call: Call, loc: Loc, mode: int, umask: int) -
             with suppress(OSError):
                 await _undo_mkdir(members, gfid, loc)
             raise error
-        with suppress(OSError):  # a lookup makes the directory, too
+        with suppress(OSError):  # a lookup also creates the directory
             await owe_for(members, gfid, [each.child for each in later], to=loc)
         members.remember_place(gfid, members.namespace, members.leases.number)
         members.inodes[gfid].compared = -1 if later else members.generation
@@ -143,8 +149,11 @@ async def mkdir(members: Members, call: Call, loc: Loc, mode: int, umask: int) -
 
 
 async def _undo_mkdir(members: Members, gfid: Gfid, loc: Loc) -> None:
-    """Remove a directory that some children could not make. Where a child is down the directory stays in the namespace,
-    and a later lookup makes it on the children that lack it."""
+    """Roll back a mkdir that failed on some children.
+
+    If a child is down, the directory stays in the namespace, and a later lookup creates it on the children that lack
+    it.
+    """
     call = members.own_call()
     outcomes = await members.ask_children(Translator.lookup, call, loc)
     having = [each.child for each in outcomes if each.value is not None and each.value.iatt.gfid == gfid]

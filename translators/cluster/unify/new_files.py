@@ -1,8 +1,10 @@
-"""A new file gets its entry in the namespace first, so that only one client makes it. Then it is put on the first child
-that takes it.
+"""File creation.
 
-The entry is made with its intent. Otherwise a client that meets the entry before the file exists would take the file
-for a lost one.
+The namespace entry is created first, so that only one client wins. The file then goes to the first child that accepts
+it.
+
+The entry is created together with its intent. Otherwise a client that saw the entry before the file exists would
+consider the file lost.
 """
 
 from __future__ import annotations
@@ -31,15 +33,17 @@ from .using import opened_under
 from .verdict import ABSENT, merged
 
 NEXT_CHILD = ABSENT | {errno.EEXIST, errno.ENOSPC, errno.EDQUOT, errno.EROFS}
-"""The errnos of a child that has certainly not made a new file, and that do not hold of the next child. ABSENT: it
-lacks the directory, which was made while it was away."""
+"""Errors after which the child has certainly not created the file, and the next child may succeed.
+
+ABSENT means that the child lacks the parent directory, which was created while it was offline.
+"""
 NOT_ENTERED = NEXT_CHILD | {errno.EACCES, errno.EPERM, errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS}
-"""The errnos of a namespace that has certainly not made the entry."""
+"""Errors after which the namespace has certainly not created the entry."""
 
 
 @define(eq=False)
 class NewFile:
-    """A file that is being made. Each fop that makes one has a subclass."""
+    """The creation of one file. Each fop that creates a file has a subclass."""
 
     members: Members
     scheduler: Scheduler
@@ -47,22 +51,22 @@ class NewFile:
     loc: Loc
 
     def enter(self, call: Call) -> Awaitable[Made]:
-        """Make the entry in the namespace."""
+        """Create the namespace entry."""
         raise NotImplementedError
 
     def put(self, child: Translator) -> Awaitable[Made]:
-        """Make the file on a child."""
+        """Create the file on a child."""
         raise NotImplementedError
 
     def when_made(self, gfid: Gfid, child: Translator, lease: Lease | None) -> None:
-        """Called once the file is complete. `lease`: that of the child, if it was held when the work began."""
+        """Called once the file exists. `lease` is the child's lease, if it was held when the operation began."""
 
     async def when_taken(self, error: OSError, since: int) -> Made:
-        """Answer the caller if the name is not free."""
+        """Produce the reply if the name already exists."""
         raise error
 
     async def make(self) -> Made:
-        """All steps. The name must be locked."""
+        """Run all steps. The caller holds the entry lock."""
         members, call, loc = self.members, self.call, self.loc
         since, journal = members.leases.number, members.journal
         if members.namespace.state is not State.UP:
@@ -105,12 +109,12 @@ class NewFile:
         return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
 
     async def _leased_first(self, children: Sequence[Translator]) -> Sequence[Translator]:
-        """Children at which a mover is at work come last. It may be emptying them: then it must not miss the file."""
+        """Order children without a lease last. A migration may be draining them, and must not miss the new file."""
         leased = [child for child in children if await self.members.leases.take(child)]
         return [*leased, *(child for child in children if child not in leased)]
 
     def _put_safely(self, child: Translator) -> Awaitable[Made]:
-        """`put`, such that no mover misses the file. ENOSPC: the child is being emptied."""
+        """Call `put` so that no migration can miss the file. Raise ENOSPC if the child is being drained."""
         leases = self.members.leases
         lease = leases.known_since(child, leases.number)
         if lease is None:
@@ -129,8 +133,10 @@ class NewFile:
     async def _put_elsewhere(
         self, children: Sequence[Translator], gfid: Gfid, refusal: OSError
     ) -> tuple[Translator, Made]:
-        """The first child has refused the file: try the others. If none takes it, this raises the first child's error.
-        If a stray is in the way on every child that has room, it is renamed."""
+        """Try the other children after the first has refused the file. If all refuse, raise the first one's error.
+
+        If an orphan blocks the name on every child with free space, one such orphan is renamed.
+        """
         refusals = {children[0]: refusal}
         await self._require_not_made(children[0], gfid, refusal)
         for child in children[1:]:
@@ -145,7 +151,7 @@ class NewFile:
         return taken, await in_free_place(self.members, taken, self.loc, partial(self.put, taken))
 
     async def _require_not_made(self, child: Translator, gfid: Gfid, refusal: OSError) -> None:
-        """Raise a child's error, unless the child is sure not to have made the file all the same."""
+        """Raise `refusal` unless it is certain that the child did not create the file despite the error."""
         if refusal.errno in NEXT_CHILD:
             return
         if refusal.errno == errno.EIO:
@@ -159,7 +165,7 @@ class NewFile:
     async def _undo(self, gfid: Gfid, error: OSError) -> None:
         members = self.members
         with suppress(OSError):
-            if error.errno in NEXT_CHILD:  # no child has the file, also none that is away
+            if error.errno in NEXT_CHILD:  # no child has the file, not even an offline one
                 await members.namespace.unlink(members.own_call(), self.loc)
                 members.journal.drop(gfid)
             else:
@@ -168,7 +174,7 @@ class NewFile:
 
 @define(eq=False)
 class Create(NewFile):
-    """Without O_EXCL, an existing file is opened on its holder."""
+    """The create fop. Without O_EXCL, an existing file is opened on its holder."""
 
     flags: int
     mode: int
@@ -198,7 +204,7 @@ class Create(NewFile):
         if found.named:
             made = await holder.create(call, loc, self.flags | os.O_CREAT, self.mode, self.umask, fd)
             held, xdata = made.iatt, made.xdata
-        else:  # the child was away when the file got this name. Until that debt is paid it has the old name
+        else:  # the child missed a rename, and has the old name until the backlog is replayed
             fd.gfid = found.gfid
             await holder.open(call, Loc(found.gfid), self.flags & ~os.O_CREAT, fd)
             held = (await holder.fstat(members.own_call(), fd)).iatt
@@ -208,7 +214,7 @@ class Create(NewFile):
 
 @define(eq=False)
 class Mknod(NewFile):
-    """If the call brings the contents of the file, they go to the child. The namespace tells the owner."""
+    """The mknod fop. Inline contents go to the child only; the namespace entry gets just the owner."""
 
     mode: int
     rdev: int
@@ -236,14 +242,13 @@ class Symlink(NewFile):
 
 
 async def refuse_unsettled(members: Members, call: Call, loc: Loc) -> None:
-    """For a new name that is taken. Raise `Unsettled` if the object there has an intent: after the change is completed
-    or undone, the name may be free."""
+    """Raise `Unsettled` if the object that occupies `loc` has an intent. After recovery the name may be free."""
     with suppress(FileNotFoundError):
         await entry_at(members, call.with_xdata(None), loc)
 
 
 def wanted_gfid(call: Call) -> Gfid:
-    """The gfid that the caller has chosen for the new object. EINVAL if there is none."""
+    """Return the gfid that the caller requests for the new object. Raise EINVAL if there is none."""
     gfid = call.xdata and call.xdata.get("gfid-req")
     if not isinstance(gfid, bytes) or len(gfid) != 16 or gfid == NULL_GFID:
         raise fail(errno.EINVAL, "a new object needs a gfid-req")

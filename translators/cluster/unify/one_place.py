@@ -1,4 +1,4 @@
-"""The fops that one node answers alone: contents, xattrs and locks of one object."""
+"""The fops that a single member serves: the data, xattrs and locks of one object."""
 
 from __future__ import annotations
 
@@ -47,21 +47,24 @@ from .using import Opened, Wind, at_fd, at_loc, flushed, opened, wait_for_lock
 R = TypeVar("R")
 
 HEAL_INDEX_KEYS = frozenset(("glusterfs.xattrop_index_gfid", "glusterfs.xattrop_dirty_gfid"))
-"""The indexes of objects with marks. Each member has an index of its own marks, and no member has all. So a unify shows
-no index, and a healer above walks the tree."""
+"""The keys of the heal indexes.
+
+Each member indexes only its own pending counters, and none has them all. So a unify exposes no index, and a healer
+above walks the tree.
+"""
 ASKED_BY_LS = access_lists.KEYS | {"security.selinux"}
-"""`ls -l` asks for these. The namespace answers for a file that is away: else each such file would get an error."""
+"""The xattrs that `ls -l` reads. The namespace serves them for an offline file, to avoid an error for each one."""
 
 
 @attrs.define(eq=False)
 class OnePlace(Translator):
-    """The part of `Unify` that hands fops on as they are: to the holder of a file, to the namespace for a directory."""
+    """The part of `Unify` that forwards fops unchanged: to a file's holder, or to the namespace for a directory."""
 
     members: Members = attrs.field(init=False, repr=False)
 
     @property
     def _not_open(self) -> Opened:
-        """Stands for an fd that was not opened here."""
+        """Placeholder state for an fd that was not opened through this unify."""
         return Opened(Lease(self, held=False), self.readv)
 
     def _at_loc(self, call: Call, loc: Loc, wind: Wind[R]) -> Awaitable[R]:
@@ -71,12 +74,12 @@ class OnePlace(Translator):
         return at_fd(self.members, call, fd, wind)
 
     def _writing(self, call: Call, fd: Fd, wind: Wind[R]) -> Awaitable[R]:
-        """The same for a change of the contents. The next flush or fsync then writes the label."""
+        """Like `_at_fd`, for a fop that modifies data. The next flush or fsync then updates the label."""
         self.members.written.add(fd.gfid)
         return at_fd(self.members, call, fd, wind)
 
     async def readlink(self, call: Call, loc: Loc, size: int) -> Target:
-        """The stand-in of a symlink has the same target. It answers while the holder is away."""
+        """Read a symlink. If the holder is offline, read the namespace entry, which has the same target."""
         try:
             return await self._at_loc(call, loc, lambda place, loc: place.readlink(call, loc, size))
         except OSError as error:
@@ -84,10 +87,10 @@ class OnePlace(Translator):
                 raise
         return await self.members.namespace.readlink(call, loc, size)
 
-    # --- fops: contents, all on the holder ---------------------------------------------------------------------------
+    # --- fops: data, all on the holder --------------------------------------------------------------------------------
 
     async def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> Acknowledged:
-        """The fd is remembered with the node on which it is open: the file may move away."""
+        """Open a file, and record the node on which the fd is open, as the file may migrate."""
         await look_at_disks(self.members)
         since = self.members.leases.number
 
@@ -98,8 +101,8 @@ class OnePlace(Translator):
 
         return await at_loc(self.members, call, loc, open_at)
 
-    # Most calls are reads and writes under a lease: they have the fewest steps. A lambda in the same method would cost
-    # half a microsecond, as all variables that it uses are kept in cells.
+    # Reads and writes under a lease are the hot path. Their lambdas are in separate methods: a lambda here would cost
+    # half a microsecond, as the variables that it captures would be stored in cells.
 
     def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Awaitable[Data]:
         try:
@@ -177,7 +180,7 @@ class OnePlace(Translator):
     async def copy_file_range(
         self, call: Call, fd_in: Fd, offset_in: int, fd_out: Fd, offset_out: int, length: int, flags: int = 0
     ) -> Copied:
-        """EXDEV between files on different children: the caller copies by reading and writing."""
+        """Copy within one child. Raise EXDEV across children; the caller then falls back to reads and writes."""
 
         async def copy(source: Translator, target: Translator) -> Copied:
             if source is not target:
@@ -209,8 +212,10 @@ class OnePlace(Translator):
         return await self._at_fd(call, fd, lambda place, _: place.flush(call, fd))
 
     def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Changed]:
-        """Writes the label, too. A file that is away would show as empty, and sqlite takes an empty journal for
-        none."""
+        """Sync a file, and update its label if it was written.
+
+        Otherwise the file would appear empty while its disk is offline, and SQLite treats an empty journal as absent.
+        """
 
         async def sync_and_label(place: Translator, _: Loc) -> Changed:
             reply = await place.fsync(call, fd, datasync)
@@ -269,7 +274,7 @@ class OnePlace(Translator):
         lists: access_lists.Lists,
         wind: Wind[Acknowledged],
     ) -> Awaitable[Acknowledged]:
-        """Finished though its caller is cancelled, as it changes several nodes."""
+        """Change ACLs on all members that store them. This runs to completion even if the caller is cancelled."""
 
         async def change(place: Translator, loc: Loc) -> Acknowledged:
             return await access_lists.set_everywhere(self.members, call, place, loc.gfid, wind(place, loc), lists)

@@ -1,4 +1,4 @@
-"""The locks of names, where no other program can change the disks."""
+"""In-process entry locks, used when access to the disks is exclusive."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Name: TypeAlias = tuple[Gfid, bytes]
 
 
 class OwnLocks:
-    """The names that are locked in this program, each with those who wait for it."""
+    """The locked names, each with a FIFO queue of waiters."""
 
     def __init__(self) -> None:
         self._waiting: dict[Name, deque[ReplyFuture[None]] | None] = {}
@@ -27,21 +27,21 @@ class OwnLocks:
         return True
 
     async def wait_for(self, name: Name) -> None:
-        """Take a lock that is not free."""
+        """Wait for a lock that is currently held, and acquire it."""
         waiting = self._waiting[name] = self._waiting[name] or deque()
         turn: ReplyFuture[None] = ReplyFuture()
         waiting.append(turn)
         try:
             await turn
         except BaseException:
-            if turn.settled:  # cancelled, and the lock came at the same time
+            if turn.settled:  # cancelled just as the lock was granted
                 self.give(name)
             else:
                 waiting.remove(turn)
             raise
 
     def give(self, name: Name) -> None:
-        """The one who has waited longest gets the lock."""
+        """Release a lock, and pass it to the longest waiter, if any."""
         if waiting := self._waiting[name]:
             waiting.popleft().resolve(None)
         else:

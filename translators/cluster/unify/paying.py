@@ -1,14 +1,14 @@
-"""What a child has missed is done when it is back.
+"""Replay the operations that a child missed while it was offline.
 
-| the child has the object at the old name, and the namespace has it | payment |
+| state of the object on the child | action |
 |---|---|
-| there, too | the child gets the mode and the owner |
-| and the child lacks it (a directory) | it is made |
-| at the name where it belongs | it is moved there |
-| nowhere, or the child has another name of it | the old name is removed |
-| anywhere, but its bytes have moved to another child | the old name is removed |
+| at the old name, where the namespace has it as well | set its mode and owner |
+| a directory that the child lacks | create it |
+| at the old name; the namespace has it at the recorded new name | rename it |
+| at the old name; not in the namespace, or the child has another link to it | remove the old name |
+| at the old name; its data has migrated to another child | remove the old name |
 
-No file is removed that a person has edited on its disk after the debt was written. `volgraph heal` then reports it.
+A file that was modified out of band after the backlog entry was written is never removed. `volgraph heal` reports it.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ from .verdict import ABSENT, merged
 log = logging.getLogger("volgraph.unify")
 
 TICK_NS = 20_000_000
-"""The times of two files of one machine may be so far out of order."""
+"""The timestamps of two files on one machine may be out of order by this much."""
 
 
 async def pay(members: Members) -> int:
-    """Do what children have missed, as far as they are up. Returns how many debts are left.
+    """Replay the backlog of every online child. Return the number of entries that remain.
 
-    In several rounds: a directory can be removed after the files in it, and a file can follow into a directory after
-    the directory is there.
+    This takes several passes: a directory can be removed only after the files in it, and a file can be moved into a
+    directory only once that exists.
     """
     try:
         folder = await folder_of_debts(members)
@@ -54,7 +54,7 @@ async def pay(members: Members) -> int:
             break
         last, before = len(debts) == before, len(debts)
         due = {debt.gfid for debt in debts.values() if not (debt.disk and members.is_away(debt.disk))}
-        if not due:  # after the drain of a failing disk there is one for each of its files
+        if not due:  # stop early: the drain of a failing disk leaves one entry per file
             break
         for gfid, names in _by_object(debts).items():
             if gfid not in due:
@@ -62,10 +62,10 @@ async def pay(members: Members) -> int:
             try:
                 await _pay_for(members, folder, gfid, {name: debts[name] for name in names})
             except OSError as error:
-                if last and error.errno == errno.ENOTEMPTY:  # strays are in a directory that was removed
+                if last and error.errno == errno.ENOTEMPTY:  # a removed directory contains orphans
                     await _forgive(members, folder, names)
     if not debts:
-        with suppress(OSError):  # ENOTEMPTY: another client has written a new one
+        with suppress(OSError):  # ENOTEMPTY: another client has added an entry
             await members.namespace.rmdir(members.own_call(), DEBTS)
     return len(debts)
 
@@ -84,14 +84,14 @@ def _by_object(debts: dict[bytes, Debt]) -> dict[Gfid, list[bytes]]:
 
 
 async def _pay_for(members: Members, folder: Gfid, gfid: Gfid, debts: dict[bytes, Debt]) -> None:
-    """Pay all debts about one object."""
+    """Replay all backlog entries for one object."""
     names = [loc for debt in debts.values() for loc in debt.names]
     known = {parent for parent in {loc.parent for loc in names} if await _at(members, members.namespace, Loc(parent))}
     targets = [debt.to for debt in debts.values() if debt.to is not None]
     latest_ns = max(debt.written_ns for debt in debts.values())
     async with locked(members, tuple(loc for loc in names if loc.parent in known)):
         entry = await _at(members, members.namespace, Loc(gfid))
-        for name, debt in sorted(debts.items(), key=lambda each: each[1].to is None):  # moves first
+        for name, debt in sorted(debts.items(), key=lambda each: each[1].to is None):  # renames first
             for child in members.children_up:
                 if entry is not None and entry.is_dir:
                     await _make_directory(members, child, entry, targets)
@@ -106,7 +106,7 @@ async def _pay_for(members: Members, folder: Gfid, gfid: Gfid, debts: dict[bytes
 
 
 async def _make_directory(members: Members, child: Translator, entry: Iatt, targets: Collection[Loc]) -> None:
-    """Make a directory that this child lacks."""
+    """Create a directory if this child lacks it."""
     if await _at(members, child, Loc(entry.gfid)) is not None:
         return
     call = members.own_call({"gfid-req": entry.gfid})
@@ -122,8 +122,10 @@ async def _make_directory(members: Members, child: Translator, entry: Iatt, targ
 
 
 async def _put_right(members: Members, child: Translator, debt: Debt, targets: Collection[Loc], owed_ns: int) -> None:
-    """Move or remove an object that this child has at an old name. What stands at the new one is renamed: it may itself
-    have to move, or to go, in the next round."""
+    """Rename or remove an object that this child has under an old name.
+
+    An object that occupies the new name is renamed aside. It may itself be renamed or removed in the next pass.
+    """
     gfid, at = debt.gfid, debt.at
     there = await _at(members, child, at)
     if there is None or there.gfid != gfid:
@@ -157,13 +159,13 @@ def _tell_of_edit(members: Members, child: Translator, at: Loc) -> None:
 
 
 async def drop_old_copy(members: Members, child: Translator, gfid: Gfid, loc: Loc) -> None:
-    """Remove a name of a file whose bytes have moved to another child. Fds that are still open here see the mark."""
+    """Remove a name of the old copy of a migrated file. Set `MOVED_KEY` first, for fds that are still open on it."""
     await child.setxattr(members.own_call(), Loc(gfid), {MOVED_KEY: b"1"})
     await child.unlink(members.own_call(), loc)
 
 
 async def _has_moved_on(members: Members, child: Translator, gfid: Gfid) -> bool:
-    """Whether the label names another child, and that one has the file. ENOTCONN: it is away."""
+    """Return whether the label names another child and that child has the file. Raise ENOTCONN if it is offline."""
     try:
         label = await label_of(members, gfid)
     except OSError as error:
@@ -178,7 +180,7 @@ async def _has_moved_on(members: Members, child: Translator, gfid: Gfid) -> bool
 
 
 async def _at(members: Members, node: Translator, loc: Loc) -> Iatt | None:
-    """What a node has at a loc; None if there is nothing."""
+    """Return the attributes of the object at `loc` on this node, or None if there is none."""
     try:
         return (await node.lookup(members.own_call(), loc)).iatt
     except OSError as error:

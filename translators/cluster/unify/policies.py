@@ -1,7 +1,7 @@
-"""Placement policies: pure functions that put the children in order for a new file, the best one first.
+"""Placement policies: pure functions that order the children for a new file, best first.
 
-A package of your own can declare more, as entry points of the group `volgraph.schedulers`. The name of the entry point
-is what a spec writes after `option scheduler`.
+Other packages can add policies as entry points in the group `volgraph.schedulers`. The name of the entry point is the
+value for `option scheduler`.
 """
 
 from __future__ import annotations
@@ -32,8 +32,11 @@ GROUP = "volgraph.schedulers"
 
 @frozen
 class Room:
-    """What a policy knows of one child. `total` and `free` are in bytes; both are 0 if the child does not tell.
-    `near`: the child is on this machine."""
+    """What a policy knows about one child.
+
+    `total` and `free` are in bytes; both are 0 if the child does not report them. `near` is true if the child is on
+    this machine.
+    """
 
     name: str
     total: int = 0
@@ -42,29 +45,32 @@ class Room:
 
     @property
     def full(self) -> float:
-        """The part that is not free."""
+        """The fraction of the space that is not free."""
         return 1 - self.free / self.total if self.total else 1.0
 
 
 Policy: TypeAlias = Callable[[Sequence[Room], bytes, bytes, Random], Sequence[Room]]
-"""Called with the children, beginning with the one whose turn it is; the name of the file; the gfid of its directory;
-and a source of chance. Children that the policy leaves out never get the file."""
+"""A placement policy.
+
+Its arguments are the children in round-robin order, the file name, the gfid of the parent directory, and a random
+number generator. Children that it leaves out never get the file.
+"""
 
 
 _BY_FREE = attrgetter("free")
 
 
 class Lottery(Generic[T]):
-    """Draws one of several by chance, in proportion to their lots."""
+    """Weighted random choice."""
 
     def __init__(self, lots: Mapping[T, int]) -> None:
         self._all = sorted(lots, key=lots.__getitem__, reverse=True)
         self._ends = [*accumulate(map(lots.__getitem__, self._all))]
         self._orders: dict[int, Sequence[T]] = {}
-        """By the place of a winner, what `draw` returns."""
+        """The cached result of `draw` for each winner, by index."""
 
     def draw(self, chance: Random) -> Sequence[T]:
-        """The winner, and then the others by their lots."""
+        """Return a randomly chosen item, followed by the others in descending order of weight."""
         ends = self._ends
         place = bisect(ends, chance.random() * ends[-1], 0, len(ends) - 1) if ends[-1] else chance.randrange(len(ends))
         if place not in self._orders:
@@ -73,9 +79,11 @@ class Lottery(Generic[T]):
 
 
 def by_free_space(rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random) -> Sequence[Room]:
-    """By chance, in proportion to the free space. This needs no memory: so the files of separate commands are spread,
-    too, and all children become full at about the same time. If that child refuses the file, the one with the most free
-    space is next."""
+    """Choose randomly, weighted by free space. The other children follow, most free space first.
+
+    This is stateless, so files from separate commands are spread as well, and all children fill up at about the same
+    time.
+    """
     return list(Lottery({room: room.free for room in rooms}).draw(chance)) if len(rooms) > 1 else rooms
 
 
@@ -92,8 +100,10 @@ def most_free(rooms: Sequence[Room], name: bytes, directory: bytes, chance: Rand
 
 
 def together(rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random) -> Sequence[Room]:
-    """All files of a directory in the same order, which a hash of directory and child gives. So they stay on one child
-    until that is full. A larger child is the first one for more directories."""
+    """Order by a hash of directory and child, so that a directory's files stay on one child until it is full.
+
+    A larger child comes first for more directories.
+    """
 
     def distance(room: Room) -> float:
         number = int.from_bytes(blake2b(directory + room.name.encode(), digest_size=8).digest(), "big")
@@ -105,7 +115,7 @@ def together(rooms: Sequence[Room], name: bytes, directory: bytes, chance: Rando
 def near_first(
     local: Sequence[str], rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random
 ) -> Sequence[Room]:
-    """First the children of this machine, or those that the spec calls `local`."""
+    """Put the children named in `local` first or, if that is empty, the children on this machine."""
     near = [room for room in rooms if (room.name in local if local else room.near)]
     far = [room for room in rooms if room not in near]
     return [*by_free_space(near, name, directory, chance), *by_free_space(far, name, directory, chance)]
@@ -114,14 +124,16 @@ def near_first(
 def by_pattern(
     cases: Sequence[Case], rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random
 ) -> Sequence[Room]:
-    """By free space, among the children that the patterns name for this file."""
+    """Order by free space, among the children that the patterns select for this file."""
     group = group_for(cases, [room.name for room in rooms], name)
     return by_free_space([room for room in rooms if room.name in group], name, directory, chance)
 
 
 def group_for(cases: Sequence[Case], children: Sequence[str], name: bytes) -> Sequence[str]:
-    """The children of the first pattern that fits. Other names go to the children that no pattern names; to all, if
-    there are no such children."""
+    """Return the children of the first pattern that matches `name`.
+
+    Other names go to the children that no pattern lists, or to all children if there are no such children.
+    """
     named = {child for case in cases for child in case.children}
     group = next((case.children for case in cases if case.fits(name)), ())
     return group or [child for child in children if child not in named] or children
@@ -139,23 +151,23 @@ POLICIES: Mapping[str, Policy] = {
 }
 
 
-# --- what a spec says ------------------------------------------------------------------------------------------------
+# --- options in the spec ----------------------------------------------------------------------------------------------
 
 
 @frozen
 class Case:
-    """Names that fit the pattern go to these children."""
+    """A pattern, and the children that get the files whose names match it."""
 
     pattern: str
     children: tuple[str, ...]
 
     def fits(self, name: bytes) -> bool:
-        """The name to come counts, too: a file stays on its child when it is renamed."""
+        """Match `name`, or the final name of a temporary file, as a file stays on its child when it is renamed."""
         return fits(name, self.pattern) or fits(name_to_come(name), self.pattern)
 
 
 def cases_of(text: str) -> list[Case]:
-    """`*.jpg:a;*.mp3:b,c`. ValueError if it is not written so."""
+    """Parse a value such as `*.jpg:a;*.mp3:b,c`. Raise ValueError if it is malformed."""
     cases = []
     for part in filter(None, (part.strip() for part in text.split(";"))):
         pattern, colon, names = part.rpartition(":")
@@ -166,12 +178,12 @@ def cases_of(text: str) -> list[Case]:
     return cases
 
 
-# --- those of other packages -----------------------------------------------------------------------------------------
+# --- plug-in policies -------------------------------------------------------------------------------------------------
 
 
 @cache
 def _declared() -> dict[str, EntryPoint]:
-    from importlib.metadata import entry_points  # here: few specs need it, and it takes long
+    from importlib.metadata import entry_points  # lazy import: it is slow, and few specs need it
 
     return {entry.name: entry for entry in entry_points(group=GROUP)}
 
@@ -181,7 +193,7 @@ def policy_names() -> list[str]:
 
 
 def policy_named(name: str) -> Policy:
-    """The built-in one, or that of another package. ValueError: there is none, or it does not load."""
+    """Return a built-in or plug-in policy. Raise ValueError if it does not exist or fails to load."""
     if name in POLICIES:
         return POLICIES[name]
     entry = _declared().get(name)
@@ -199,7 +211,7 @@ def policy_named(name: str) -> Policy:
 def _ask_plugin(
     scheduler: str, policy: Policy, rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random
 ) -> Sequence[Room]:
-    """EIO for a policy that fails, or answers something else than some of the children."""
+    """Call a plug-in policy. Raise EIO if it fails or returns anything but a subset of `rooms`."""
     try:
         chosen = list(policy(rooms, name, directory, chance))
         if all(room in rooms for room in chosen):

@@ -1,13 +1,13 @@
-"""The bytes of one file move from one child to another. Its names stay, and programs go on using it.
+"""Migrate the data of one file to another child. Its names do not change, and clients keep using it.
 
-| step | a client that dies after it leaves |
+| step | state after a crash following the step |
 |---|---|
-| 1. copy the file to a hidden folder of the new child | a needless copy, which the next mover removes |
+| 1. copy the file to the target's staging directory | a leftover copy, which the next migration removes |
 | 2. lock its names and the file; copy what has changed since | the same |
-| 3. write the intent on the entry in the namespace | the file on the old child |
-| 4. give the copy its names | the same; the next client that meets the intent removes the copy |
-| 5. **the label names the new child**: from now on its copy counts | the file on the new child |
-| 6. remove the old copy and the intent | the same; the next client that meets the intent removes the old copy |
+| 3. write the intent on the namespace entry | the file is on the source |
+| 4. link the copy under the file's names | the same; the next client that sees the intent removes the copy |
+| 5. **point the label at the target**, which commits the migration | the file is on the target |
+| 6. remove the old copy and the intent | the same; the next client that sees the intent removes the old copy |
 """
 
 from __future__ import annotations
@@ -49,31 +49,38 @@ from .transaction import change_names
 from .verdict import ABSENT
 
 CLIENTS_SECONDS = 60.0
-"""How long a mover waits for the leases of other clients."""
+"""How long a migration waits for other clients to release their leases."""
 ASK_AGAIN_SECONDS = 6.0
-"""After this time it asks again: the clients are told of each request once."""
+"""The lock request is repeated after this time, as clients are notified only once per request."""
 
 PATIENCE_SECONDS = (1.0, 5.0, 30.0)
-"""A file that programs write all the time is copied so many times. The last part is copied while they wait: not longer
-than so many seconds, as far as the copy before tells."""
+"""One value per copy pass over a file that is written continuously.
+
+The final catch-up blocks clients. It is attempted only if the preceding pass took at most this many seconds.
+"""
 
 LONG_BYTES = 64 << 20
 REST_SECONDS = 2.0
-"""If a file has rested for so long before it is copied, its times tell of every later write: those of some file systems
-are as coarse as that. Then it is not compared again while programs wait. Longer files are given the time to rest."""
+"""If a file was unmodified for this long before it is copied, its timestamps reveal every later write.
+
+Some file systems have timestamps this coarse. Such a file need not be compared again while clients are blocked. For
+files over `LONG_BYTES`, the migration waits this long first.
+"""
 
 MIRROR_SECONDS = 3.0
-"""How long a mover waits for the lock of a mirror above. Not for ever: the mirror may itself wait for a name that is
-locked for the move."""
+"""How long a migration waits for the lock of a mirror above.
+
+The wait is bounded because the mirror may itself be waiting for an entry lock that the migration holds.
+"""
 
 
 class Stays(Exception):
-    """The file stays where it is, for the reason that the text gives."""
+    """The file cannot be migrated. The message gives the reason."""
 
 
 @define(eq=False)
 class Alone:
-    """A mover has the lock of a child's root alone. So every client asks where a file is, before each call."""
+    """The exclusive lock on a child's root. While it is held, clients look up a file's location before each call."""
 
     members: Members
     source: Translator
@@ -81,23 +88,23 @@ class Alone:
 
     @property
     def holds(self) -> bool:
-        """False if the lock may be gone, because the child or a part of it came or went."""
+        """False if the lock may have been lost because the child, or a node below it, went up or down."""
         return self.members.leases.losses[self.source] == self.losses
 
 
 @asynccontextmanager
 async def alone(members: Members, source: Translator) -> AsyncIterator[Alone]:
-    """ETIMEDOUT if a client does not give back its lease."""
+    """Lock the root of `source` exclusively. Raise ETIMEDOUT if a client does not release its lease."""
     call, leases = members.own_call(), members.leases
     try:
         yield Alone(members, source, await _locked_alone(members, source, call))
     finally:
-        with anyio.CancelScope(shield=True):  # this also withdraws a request that still waits
+        with anyio.CancelScope(shield=True):  # the unlock also cancels a pending request
             await surely_unlock(members.unify, lambda: leases.lock(call, source, LockCommand.SET, LockType.UNLOCK))
 
 
 async def _locked_alone(members: Members, source: Translator, call: Call) -> int:
-    """Returns how often the child's locks were lost before."""
+    """Acquire the exclusive lock, and return the child's count in `Leases.losses` from before the request."""
     clock, leases = members.unify.seams.clock, members.leases
     deadline = clock.monotonic() + CLIENTS_SECONDS
     while clock.monotonic() < deadline:
@@ -113,7 +120,7 @@ async def _locked_alone(members: Members, source: Translator, call: Call) -> int
 
 @asynccontextmanager
 async def only_mover(members: Members) -> AsyncIterator[None]:
-    """One mover at a time works on a volume. EBUSY."""
+    """Hold the lock that allows one migration per volume at a time. Raise EBUSY if it is taken."""
     call, domain = members.own_call(), f"{members.name}:mover"
 
     async def lock(type: LockType) -> None:
@@ -133,7 +140,7 @@ async def only_mover(members: Members) -> AsyncIterator[None]:
 
 @define(eq=False)
 class Relocation:
-    """One file on its way to another child."""
+    """The migration of one file to another child."""
 
     mover: Alone
     gfid: Gfid
@@ -141,7 +148,7 @@ class Relocation:
     """All names of the file."""
     target: Translator
     copied: Callable[[int], object] = lambda count: None
-    """Told of each piece that is copied for the first time."""
+    """Called with the length of each chunk in the first copy pass."""
 
     @property
     def members(self) -> Members:
@@ -152,7 +159,10 @@ class Relocation:
         return self.mover.source
 
     async def run(self) -> None:
-        """`Stays`; the errors of the target; ENOTCONN; EAGAIN if the lock of the child was lost."""
+        """Migrate the file.
+
+        Raise `Stays`, an error from the target, ENOTCONN, or EAGAIN if the lock on the source was lost.
+        """
         members, clock = self.members, self.members.unify.seams.clock
         await members.tasks.start(change_names(members, tuple(self.names), self._check_names))
         copy = await Copy.begin(members, self.gfid, self.source, self.target, self.copied)
@@ -178,8 +188,11 @@ class Relocation:
                 await self.target.unlink(members.own_call(), copy.staged)
 
     async def _check_names(self) -> None:
-        """The caller holds the locks of the names. The file gets a label if it has none: from now on two children have
-        it, and the label tells which one counts."""
+        """Raise `Stays` if the file's names or holder have changed. The caller holds the entry locks.
+
+        A file without a label gets one: it is about to be on two children, and the label says which copy is
+        authoritative.
+        """
         members = self.members
         for loc in self.names:
             try:
@@ -190,7 +203,7 @@ class Relocation:
                 raise
             if entry.iatt.gfid != self.gfid or entry.iatt.nlink != len(self.names):
                 raise Stays(CHANGED)
-            if not await is_at(members, self.source, self.gfid, loc):  # a person has saved it anew on the disk
+            if not await is_at(members, self.source, self.gfid, loc):  # it was replaced out of band
                 raise Stays(CHANGED)
         label = Label.of(members, entry)
         if label is not None and label.disk != members.disk_of(self.source):
@@ -200,8 +213,10 @@ class Relocation:
             await set_label(members, self.gfid, self.source, held)
 
     async def _switch(self, copy: Copy, known: Iatt | None, quick: bool) -> bool:
-        """Make the copy the file. False if too much has changed since it was made. `known`: the attributes that the
-        file had then, if they tell whether it has changed."""
+        """Make the copy authoritative. Return False if it needs a catch-up and the last pass was not `quick`.
+
+        `known` has the file's attributes from before that pass, if they can be trusted to reveal a change.
+        """
 
         async def work() -> bool:
             await self._check_names()
@@ -221,8 +236,11 @@ class Relocation:
 
     @asynccontextmanager
     async def _locked(self) -> AsyncIterator[None]:
-        """Have the file alone. `Stays` if a program has locked a part of it. A mirror above changes files under locks
-        of its own: these come first, as it needs ours to complete a change."""
+        """Lock the file exclusively. Raise `Stays` if an application holds a byte-range lock on it.
+
+        A mirror above changes files under its own locks. Those are taken first, as the mirror needs our lock to
+        complete a change.
+        """
         members, call, held = self.members, self.members.own_call(), list[str]()
 
         async def lock(domain: str, command: LockCommand, type: LockType) -> None:
@@ -230,7 +248,7 @@ class Relocation:
 
         try:
             for domain in domains_above(members.unify):
-                held.append(domain)  # an unlock also withdraws a request that still waits
+                held.append(domain)  # added first: an unlock also cancels a pending request
                 with anyio.move_on_after(MIRROR_SECONDS) as limit:
                     await members.tasks.start(lock(domain, LockCommand.WAIT, LockType.WRITE))
                 if limit.cancelled_caught:
@@ -249,29 +267,29 @@ class Relocation:
             raise Stays("a program has locked it: end the program, or try again later")
 
     async def _commit(self, copy: Copy, iatt: Iatt) -> None:
-        """Steps 3 to 6."""
+        """Run steps 3 to 6 of the table above."""
         members, disks = self.members, (self.members.disk_of(self.source), self.members.disk_of(self.target))
         first, *others = self.names
-        for loc in others:  # an intent has room for one name only
+        for loc in others:  # an intent holds only one name, so the backlog covers the others
             for disk in disks:
                 await owe(members, Debt(self.gfid, disk, Loc(parent=loc.parent, name=loc.name)))
         intent = Intent(first.parent, first.name, disks=disks)
         await declare(members, self.gfid, intent)
         try:
-            # A link locks only its new name. It may have been made just before the intent.
+            # A link locks only its new name, so one may have been created just before the intent.
             if (await members.namespace.lookup(members.own_call(), Loc(self.gfid))).iatt.nlink != len(self.names):
                 raise Stays(CHANGED)
             for loc in self.names:
                 await in_free_place(members, self.target, loc, lambda loc=loc: self._name_copy(copy, loc))  # type: ignore[misc]
             await self.target.unlink(copy.call, copy.staged)
             await copy.sync()
-            # Had the child dropped the lock, a client could have written after the last copy. This call shows that the
-            # way to the child is still the same.
+            # If the child had dropped the lock, a client could have written after the last copy pass. This call proves
+            # that the connection to the child is still the same.
             await copy.state()
             if not self.mover.holds:
                 raise fail(errno.EAGAIN, f"{self.source.name} was away for a moment")
             await set_label(members, self.gfid, self.target, iatt)
-            if iatt.is_file:  # a loss of power may not take the label back once the old copy is gone
+            if iatt.is_file:  # the label must be durable before the old copy is removed
                 await members.namespace.fsync(members.own_call(), Fd(self.gfid, os.O_RDWR), 0)
         finally:
             await finish(members, self.gfid, intent)
@@ -288,8 +306,8 @@ def _same(one: Iatt, other: Iatt) -> bool:
 
 
 def domains_above(node: Translator) -> list[str]:
-    """The lock domains of the mirrors above: for changes, and for heals."""
-    from volgraph.translators.cluster.afr import Afr  # here: many volumes have none
+    """Return the lock domains that the mirrors above `node` use for changes and for heals."""
+    from volgraph.translators.cluster.afr import Afr  # lazy import: many volumes have no afr
 
     found: list[str] = []
     for parent in node.parents:
@@ -300,5 +318,5 @@ def domains_above(node: Translator) -> list[str]:
 
 
 async def _paid(members: Members) -> None:
-    with suppress(OSError):  # the next start pays
+    with suppress(OSError):  # the backlog is also replayed at the next start
         await pay(members)

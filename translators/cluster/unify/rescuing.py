@@ -1,10 +1,10 @@
-"""`volgraph drain` for a disk that can only be read. Linux makes a failing disk so, and then it is away for the unify.
+"""`volgraph drain` for a failing disk that Linux has made read-only, and that is therefore offline in the unify.
 
-The disk is opened beside the volume, and each file whose label names it is copied to another child. No program can
-write the file meanwhile. The copy counts from the moment when the label names it. A debt says that the old copy is to
-go, if its disk ever takes changes again.
+The disk is opened separately from the volume, and each file whose label names it is copied to another child. No client
+can write to the file meanwhile. The copy becomes authoritative when the label is switched to it. A backlog entry
+removes the old copy if its disk ever becomes writable again.
 
-A drain that is killed leaves at most a second copy, which the next one finds equal, and takes.
+A killed drain leaves at most a duplicate, which the next drain finds identical and reuses.
 """
 
 from __future__ import annotations
@@ -47,33 +47,36 @@ NOT_USED = f"the volume does not use this file: copy it from the disk if you wan
 
 
 def can_be_rescued(child: Translator, members: Members) -> TypeGuard[Posix]:
-    """Not below a mirror: its other copy has the files, and may have later ones."""
+    """Return whether `child` is a known, read-only disk that can be rescued.
+
+    That is never so below a mirror, whose other replica has the files, possibly in later versions.
+    """
     is_known = members.namespace_trusted and bool(members.disk_of(child))
     return isinstance(child, Posix) and child.can_only_be_read and is_known and not domains_above(members.unify)
 
 
 @define
 class Rescue:
-    """Copies the files of a child that is away to other children."""
+    """Copies the files of an offline, read-only child to other children."""
 
     members: Members
     child: Posix
     targets: Callable[[File], Awaitable[Sequence[Translator]]]
-    """Where a file may go, the best child first."""
+    """Returns the candidate children for a file, best first."""
     placed: Callable[[Translator], object]
     report: Report
     moved: Moved = field(factory=Moved)
     _disk: Translator = field(init=False)
-    """Reads the directory of the child."""
+    """A read-only node on the child's directory."""
     _left: dict[Gfid, Left] = field(factory=dict)
 
     async def run(self) -> None:
-        """EINVAL: another disk stands in the place of the child."""
+        """Run the rescue. Raise EINVAL if the child has the wrong disk, or a rolled-back one."""
         async with self.child.opened_to_read() as self._disk:
             await require_its_disk(self.members, self.child.name, self._disk)
             self.members.readers[self.child] = self._disk
             try:
-                for _ in range(ROUNDS):  # a program may rename a file past the walk
+                for _ in range(ROUNDS):  # a client may rename a file into a directory that was already visited
                     if not await self._move_all():
                         break
                 others = await self._still_there()
@@ -82,7 +85,7 @@ class Rescue:
         self.moved.left += [*self._left.values(), *others]
 
     async def _move_all(self) -> bool:
-        """False if there was nothing to move."""
+        """Run one pass. Return False if there was nothing to move."""
         files = [names for gfid, names in (await self._files()).items() if gfid not in self._left]
         self.moved.total = self.moved.files + sum(map(len, files))
         self.moved.total_bytes = self.moved.bytes + sum(names[0].size for names in files)
@@ -98,8 +101,10 @@ class Rescue:
         return bool(files)
 
     async def _files(self) -> dict[Gfid, list[File]]:
-        """The files of the child, each with its names. The namespace tells them: the disk has missed renames, and may
-        be unable to list a directory."""
+        """Return the child's files, each with its names.
+
+        The names come from the namespace, as the disk has missed renames and may be unable to list a directory.
+        """
         members, files = self.members, dict[Gfid, list[File]]()
         for loc, path, iatt in await self._names_on(members.namespace):
             found = None if iatt is None else await self._found(iatt.gfid, path)
@@ -112,7 +117,10 @@ class Rescue:
         return files
 
     async def _is_ours(self, found: Found, path: bytes) -> bool:
-        """Of a file that seems to be away. An earlier rescue may have moved it to a disk that has failed since."""
+        """Return whether an offline file is to be rescued from this disk.
+
+        An earlier rescue may have moved it to a disk that has since failed.
+        """
         members, label, ours = self.members, found.label, self.members.disk_of(self.child)
         if label is not None and label.disk == ours:
             return True
@@ -126,7 +134,7 @@ class Rescue:
         return found.gfid not in self._left
 
     async def _still_there(self) -> list[Left]:
-        """What else would be lost with the disk."""
+        """Return the other files that would be lost with the disk."""
         members, left, told = self.members, list[Left](), {each.path for each in self._left.values()}
         owed = set[Gfid]()
         with suppress(FileNotFoundError):
@@ -141,7 +149,7 @@ class Rescue:
         return left
 
     async def _names_on(self, node: Translator) -> list[tuple[Loc, bytes, Iatt | None]]:
-        """Each with its path; a directory before what is in it."""
+        """Return the loc, path and attributes of every entry on a node, with directories before their contents."""
         names, todo = list[tuple[Loc, bytes, Iatt | None]](), [(ROOT_GFID, b"")]
         while todo:
             directory, above = todo.pop()
@@ -161,7 +169,7 @@ class Rescue:
         return names
 
     async def _found(self, gfid: Gfid, path: bytes) -> Found | None:
-        """None: a program has removed it, or it has to stay."""
+        """Look up a file. Return None if a client has removed it, or if the lookup fails and the file must stay."""
         try:
             return await found_at(self.members, self.members.own_call(), Loc(gfid))
         except OSError as error:
@@ -173,7 +181,7 @@ class Rescue:
     # --- one file ----------------------------------------------------------------------------------------------------
 
     async def _move(self, names: Sequence[File]) -> Translator:
-        """Returns the child that has taken the file. `Stays`."""
+        """Rescue one file and return its new holder, or raise `Stays`."""
         members, gfid, refusals = self.members, names[0].gfid, list[OSError]()
         for file in names:
             (named,) = await fan_out((self._disk,), Translator.lookup, members.own_call(), file.loc)
@@ -184,7 +192,7 @@ class Rescue:
         except OSError:
             raise Stays(NOT_READ) from None
         label = await label_of(members, gfid)
-        if label is None or label.disk != members.disk_of(self.child):  # else an unfinished copy would count
+        if label is None or label.disk != members.disk_of(self.child):  # label it, or an incomplete copy would be used
             await set_label(members, gfid, self.child, iatt)
         for child in members.children_up:
             if await is_at(members, child, gfid, Loc(gfid)):
@@ -234,8 +242,11 @@ class Rescue:
         self.report(self.moved)
 
     def _switch(self, names: Sequence[File], target: Translator, staged: Loc | None = None) -> Awaitable[None]:
-        """Give the copy the names of the file, and let the label name it. Both are synced: after a loss of power the
-        old copy must not count again, as programs may have written the new one."""
+        """Link the copy under the file's names, and point the label at it.
+
+        Both the copy and the label are synced. The old copy must not become authoritative again after a power failure,
+        as clients may have written to the new one.
+        """
         members, gfid, locs = self.members, names[0].gfid, tuple(file.loc for file in names)
         call = members.own_call()
 

@@ -1,4 +1,4 @@
-"""Do two children have the same file? People copy a folder to a second disk, and later join both in one volume."""
+"""Compare files across children. Users often copy a directory to a second disk and later pool both disks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PIECE_BYTES = 1 << 20
 
 
 async def have_same_bytes(members: Members, one: Translator, gfid: Gfid, other: Translator, its_gfid: Gfid) -> bool:
-    """Whether a file on one child has the same contents as a file on another one."""
+    """Return whether a file on one child has the same contents as a file on another."""
     call, offset = members.own_call(), 0
     while True:
         data = bytes(await read_in_full(one, call, Fd(gfid), PIECE_BYTES, offset))
@@ -26,7 +26,7 @@ async def have_same_bytes(members: Members, one: Translator, gfid: Gfid, other: 
 
 
 async def difference(members: Members, gfid: Gfid, one: Translator, other: Translator) -> str:
-    """For people: in what two children differ that have the same file. "" if in nothing but times."""
+    """Describe how the copies of a file on two children differ. Return "" if at most their timestamps do."""
     call, loc = members.own_call(), Loc(gfid)
     first, second = [(await child.lookup(call, loc)).iatt for child in (one, other)]
     if first.is_file and not await have_same_bytes(members, one, gfid, other, gfid):
@@ -43,8 +43,7 @@ async def _xattrs_of_users(members: Members, child: Translator, loc: Loc) -> dic
 
 
 async def beside_known_file(members: Members, child: Translator, loc: Loc, stray: Iatt) -> str:
-    """For people: how the stray of a child compares with the file that the volume has at this name. "" if that is not
-    known."""
+    """Describe how an orphan compares with the volume's file of the same name. Return "" if that is unknown."""
     try:
         known = await find(members, members.own_call(), loc)
         if known.holder is None or not (known.iatt.is_file and stray.is_file):

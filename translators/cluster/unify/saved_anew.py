@@ -1,15 +1,16 @@
-"""A file that a person or a program has saved anew on its disk itself, past the volume.
+"""Adopt a file that was replaced out of band, directly on its disk.
 
-Editors and rsync write a new file, and give it the old name. That is an edit like one in place, which is seen at once.
-So the new file takes the name in the volume, too. The old one is a stray from then on, if it still has a name there,
-such as `notes~`.
+Editors and rsync save by writing a new file and giving it the old name. That is equivalent to an in-place edit, which
+is visible immediately, so the new file also takes over the name in the volume. The old file becomes an orphan if it
+still has a name on the disk, such as `notes~`.
 
-All of this must hold, or the other file may have had the name first, as on a disk that was away or restored:
+All of these conditions must hold. Otherwise the other file may have had the name first, for example on a disk that was
+offline or restored:
 
-1. The child has the old file, or is named by its label.
-2. The child has missed no change of the old file.
-3. The new file has no gfid. Or it was written after the last change of the entry in the namespace: a mirror gives a
-   gfid to all that it finds.
+1. The child has the old file, or the old file's label names the child.
+2. The backlog has no entry for the old file.
+3. The new file has no gfid, or it was written after the last change to the namespace entry. The second case is needed
+   because a mirror assigns a gfid to everything it finds.
 """
 
 from __future__ import annotations
@@ -29,9 +30,10 @@ from .verdict import ABSENT
 
 
 async def follow_saved_file(members: Members, child: Translator, loc: Loc, gfid: Gfid, is_asked: bool = False) -> bool:
-    """`child` has another object at the name of the file `gfid`. True if that has taken its place.
+    """Adopt the object that `child` has at `loc` in place of the file `gfid`. Return whether it was adopted.
 
-    `is_asked`: a person wants strays to be entered. Then each file takes the place of one that is lost."""
+    `is_asked` means that the operator requested the adoption of orphans. Any regular file then replaces a lost one.
+    """
 
     async def follow() -> bool:
         async with locked(members, (loc,)):
@@ -51,7 +53,7 @@ async def follow_saved_file(members: Members, child: Translator, loc: Loc, gfid:
 
 
 async def is_saved_anew(members: Members, child: Translator, loc: Loc, old: Found) -> bool:
-    """Do the three rules hold? Nothing is changed."""
+    """Return whether the three conditions above hold, without changing anything."""
     if old.replaced_on is not child or await _is_owed(members, old.gfid):
         return False
     try:
@@ -62,7 +64,7 @@ async def is_saved_anew(members: Members, child: Translator, loc: Loc, old: Foun
 
 
 async def _may_be_entered(members: Members, file: Iatt) -> bool:
-    """Not if the volume knows the file by all its names: a write to this name would change another file."""
+    """Return False if the namespace already has all the file's links: a write here would modify another file."""
     try:
         return (await members.namespace.lookup(members.own_call(), Loc(file.gfid))).iatt.nlink < file.nlink
     except FileNotFoundError:

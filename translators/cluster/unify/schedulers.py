@@ -1,5 +1,8 @@
-"""Which child gets a new file. A policy puts the children in order (see policies.py), and the first one that takes the
-file has it. So a full disk, or a name that is taken on one disk, stops no program while another child has room."""
+"""Choose the child for a new file.
+
+A policy orders the children, and the first one that accepts the file gets it. So a full disk, or a name that is taken
+on one disk, does not fail a create while another child has free space.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,9 @@ from .members import Members
 from .policies import Lottery, Policy, Room, by_free_space
 
 REFRESH_SECONDS = 10.0
-"""How long the free space of the children is taken for known."""
+"""How long the children's free space is cached."""
 LEAST_FREE = 0.05
-"""Children with a smaller part free come last: the files that they have may still grow."""
+"""Children with a smaller fraction of free space come last, as their existing files may still grow."""
 
 
 @define
@@ -29,37 +32,37 @@ class Scheduler:
     policy: Policy
     read_only: Collection[str] = ()
     last: Translator | None = None
-    """The child that has got the last file."""
+    """The child that received the last file."""
     chance: Random = field(factory=Random)
     _rooms: Mapping[Translator, Room] = {}
     _all: Sequence[Room] = ()
-    """The same in the order of the children, if all of them were up when `Members.turns` was `_all_at`."""
+    """`_rooms` in the order of the children, if all of them were up when `Members.turns` was `_all_at`."""
     _all_at: int = 0
     _lottery: Lottery[Translator] | None = None
-    """What the default policy makes of `_all`."""
+    """The default policy's weighted choice over `_all`."""
     _least_free: float = -1
-    """What the child with the least room has free; -1 if a child is nearly full."""
+    """The lowest free space of any child, or -1 if a child is nearly full."""
     _spare: float = 0
-    """So many bytes make no child nearly full that was not."""
+    """How many bytes can be written before another child may become nearly full."""
     _known_until: float = 0.0
     _known_at: int = 0
-    """The number of the newest lease then."""
+    """The number of the newest lease when the free space was queried."""
 
     def known_order(self, loc: Loc) -> Sequence[Translator] | None:
-        """The same as `order`, if no child has to be asked."""
+        """Like `order`, but from cached data only. Return None if the children must be queried."""
         members = self.members
         if not self._all or self._all_at != members.turns or members.draining or members.kept_out:
             return None
         is_known = members.leases.number == self._known_at and members.clock.monotonic() < self._known_until
         is_roomy = members.last_size <= self._least_free and members.filled_in_all + members.last_size <= self._spare
-        if is_known and is_roomy and self._lottery is not None:  # the usual case, in the fewest steps
+        if is_known and is_roomy and self._lottery is not None:  # fast path for the common case
             return self._lottery.draw(self.chance)
         if not self._are_known(members.children):
             return None
         return self._in_order([*self._all[self.turn :], *self._all[: self.turn]], loc)
 
     async def order(self, loc: Loc, besides: Collection[Translator] = ()) -> Sequence[Translator]:
-        """The children for a new file, the best one first. ENOTCONN if none of them may get it."""
+        """Return the candidate children for a new file, best first. Raise ENOTCONN if there are none."""
         return (not besides and self.known_order(loc)) or self._in_order(await self._offered(besides), loc)
 
     def _in_order(self, offered: Sequence[Room], loc: Loc) -> list[Translator]:
@@ -72,7 +75,7 @@ class Scheduler:
         return [members.by_name[room.name] for room in chosen]
 
     async def _offered(self, besides: Collection[Translator]) -> Sequence[Room]:
-        """The children that may get a file, beginning with the one whose turn it is."""
+        """Return the children that may receive a file, in round-robin order."""
         members = self.members
         up, turns = members.children_up, members.turns
         in_turn = (*members.children[self.turn :], *members.children[: self.turn])
@@ -84,16 +87,17 @@ class Scheduler:
             self._all, self._all_at = [rooms[child] for child in members.children], turns
             lots = {child: rooms[child].free for child in in_turn}
             self._lottery = Lottery(lots) if self.policy is by_free_space else None
-        by_now = (*members.children[self.turn :], *members.children[: self.turn])  # other files were placed meanwhile
+        # the turn may have advanced meanwhile
+        by_now = (*members.children[self.turn :], *members.children[: self.turn])
         return [rooms[child] for child in by_now if child not in left_out and child.name not in members.draining]
 
     def placed(self, child: Translator) -> None:
-        """The child gets the file. Call this before anything is awaited, or all files made at once have one turn."""
+        """Record that `child` gets a file. Call this before any await, or concurrent creates all get the same turn."""
         self.last = child
 
     @property
     def turn(self) -> int:
-        """The number of the child whose turn it is."""
+        """The index of the next child in round-robin order."""
         children = self.members.children
         return 0 if self.last is None else (children.index(self.last) + 1) % len(children)
 
@@ -102,14 +106,14 @@ class Scheduler:
         self.last = self.members.children[number - 1]
 
     async def rooms(self, children: Sequence[Translator]) -> Mapping[Translator, Room]:
-        """What is known of these children, not older than some seconds."""
+        """Return the space of these children, cached for at most `REFRESH_SECONDS`."""
         if not self._are_known(children):
             await self._ask(children)
         return self._rooms
 
     def _are_known(self, children: Sequence[Translator]) -> bool:
         members = self.members
-        # After a mover has ended, a child may get no new files any more.
+        # A new lease may mean that a migration has ended, after which a child may be closed to new files.
         if members.clock.monotonic() >= self._known_until or members.leases.number != self._known_at:
             return False
         if len(self._rooms) < len(members.children) and not self._rooms.keys() >= set(children):
@@ -137,23 +141,26 @@ class Scheduler:
         self._known_until, self._known_at = now + REFRESH_SECONDS, lease
 
     def forget_rooms(self) -> None:
-        """The next file asks again."""
+        """Invalidate the cached free space."""
         self._known_until = 0.0
 
     def _is_nearly_full(self, room: Room, filled: int = 0) -> bool:
-        """Also if it lacks the room for one more file like the last one: `cp` would fail in the middle. `filled`: bytes
-        that were written there since the child told its free space."""
+        """Return whether a child is low on space, or cannot fit another file as large as the last one.
+
+        In the second case `cp` would fail midway. `filled` is the number of bytes written to the child since it
+        reported its free space.
+        """
         left = room.free - filled
         return left <= room.total * LEAST_FREE or left < self.members.last_size
 
     def _may_have_filled_up(self, child: Translator) -> bool:
-        """Whether the files that were written since the child was asked may have taken the room that it had."""
+        """Return whether the files written since the last query may have made the child nearly full."""
         filled, room = self.members.filled.get(child, 0), self._rooms[child]
         return self._is_nearly_full(room, filled) and not self._is_nearly_full(room)
 
 
 def _room(outcome: Outcome[Space]) -> Room:
-    """A child that does not tell its space comes last, as a full one."""
+    """Convert a statfs outcome. A child that reports no space counts as full, and so comes last."""
     child, space = outcome.child, outcome.value
     near = not any(node.remote for node in children_first(child))
     if space is None:

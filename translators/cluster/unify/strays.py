@@ -1,5 +1,8 @@
-"""A stray is on a child, and the namespace does not know it: a person has put it there, or a power loss has brought it
-back. It must not block a name. Where a new object needs its name, the stray is renamed, and nothing is overwritten."""
+"""Orphans: objects on a child that the namespace does not list.
+
+An orphan was created out of band, or resurrected by a power failure. It must not block a name. If a new object needs
+the name, the orphan is renamed; nothing is overwritten.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +24,12 @@ R = TypeVar("R")
 
 
 def is_of_disk(loc: Loc) -> bool:
-    """`lost+found` belongs to the file system of a disk. It is no stray."""
+    """Return whether `loc` is `lost+found`, which belongs to the disk's file system and is not an orphan."""
     return loc.parent == ROOT_GFID and loc.name in NO_FILES
 
 
 async def in_free_place(members: Members, child: Translator, loc: Loc, work: Callable[[], Awaitable[R]]) -> R:
-    """Run a step that makes something at a name of this child. A stray that stands there is renamed."""
+    """Run `work`, which creates `loc` on `child`. If an orphan has the name, rename the orphan and retry."""
     try:
         return await work()
     except FileExistsError:
@@ -37,8 +40,10 @@ async def in_free_place(members: Members, child: Translator, loc: Loc, work: Cal
 async def free_names(
     members: Members, children: Sequence[Translator], loc: Loc, ours: Collection[Gfid] = ()
 ) -> list[Loc]:
-    """Rename what stands at this name on these children, unless it is one of `ours`. A rename would replace it. Returns
-    the new names."""
+    """Rename aside the object at `loc` on each child, unless its gfid is in `ours`. Return the new locations.
+
+    A rename to `loc` would otherwise replace the object.
+    """
     found: list[Loc | None] = []
     for outcome in await fan_out(children, Translator.lookup, members.own_call(), loc):
         if outcome.errno == errno.ENODATA or (outcome.value is not None and outcome.value.iatt.gfid not in ours):
@@ -47,8 +52,10 @@ async def free_names(
 
 
 async def make_way(members: Members, child: Translator, loc: Loc) -> Loc | None:
-    """Rename what stands at a name of this child: `film.mkv` becomes `film.from-b.mkv`. Returns the new name. An empty
-    directory is removed, and so is the old copy of a file that has moved to another child."""
+    """Free a name on `child` by renaming its object, as from `film.mkv` to `film.from-b.mkv`. Return the new loc.
+
+    An empty directory, or the old copy of a migrated file, is removed instead, and None is returned.
+    """
     call = members.own_call()
     try:
         await child.rmdir(call, loc)
@@ -71,7 +78,7 @@ async def make_way(members: Members, child: Translator, loc: Loc) -> Loc | None:
 
 
 def free_name(name: bytes, child: str, taken: set[bytes]) -> bytes:
-    """A name that tells where the object is from, and is not taken."""
+    """Return a variant of `name` that identifies the child and is not in `taken`."""
     number = 1
     while True:
         candidate = with_tag(name, f".from-{child}{'' if number == 1 else f'-{number}'}")
@@ -81,8 +88,11 @@ def free_name(name: bytes, child: str, taken: set[bytes]) -> bytes:
 
 
 async def put_directory(members: Members, refused: Outcome[Made], call: Call, loc: Loc, mode: int, umask: int) -> None:
-    """Make a directory on a child that has answered EEXIST, and change its outcome. A directory that a person has made
-    there becomes the volume's, with all that is in it. Anything else is renamed."""
+    """Retry a mkdir that failed with EEXIST on a child, and update the outcome `refused`.
+
+    A directory that was created out of band becomes the volume's directory, with all its contents. Any other object is
+    renamed aside.
+    """
     child, gfid = refused.child, call.asked("gfid-req")
     assert isinstance(gfid, bytes)
     try:
@@ -94,7 +104,10 @@ async def put_directory(members: Members, refused: Outcome[Made], call: Call, lo
 
 
 async def _taken_over(members: Members, child: Translator, loc: Loc, gfid: Gfid) -> bool:
-    """If a directory has no gfid, as a person has made it, it gets this one. False if something else stands there."""
+    """Assign `gfid` to a directory that was created out of band and has none. Return False for any other object.
+
+    Also return True if the object already has this gfid.
+    """
     call = members.own_call()
     try:
         return (await child.lookup(call, loc)).iatt.gfid == gfid
@@ -109,6 +122,6 @@ async def _taken_over(members: Members, child: Translator, loc: Loc, gfid: Gfid)
 
 
 async def _with_gfid(members: Members, child: Translator, loc: Loc, gfid: Gfid) -> None:
-    """Give the object a gfid if it has none."""
+    """Assign the object a gfid if it has none."""
     with suppress(OSError):
         await child.lookup(Call(pid=members.own_call().pid, xdata={"gfid-req": gfid}), loc)

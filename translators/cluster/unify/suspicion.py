@@ -1,8 +1,8 @@
-"""A suspect member has lost its power, and perhaps data that was not synced yet (see afr/children/suspects.py).
+"""Report unclean members to an afr above. A member is unclean if a power failure may have cost it unsynced data.
 
-No other member of a unify has a copy of such data, but another child of an afr above may have one. So the unify tells
-the afr that the whole unify is suspect. The afr reads its other children, heals the unify from them, and then ends the
-suspicion of all members that are up. Without this, a suspect pair below a unify would wait for ever for its heal.
+No other member of the unify has a copy of that data, but another replica of an afr above may. So the unify reports
+itself as unclean (`SUSPECT_KEY`). The afr reads from its other children, heals the unify from them, and then clears the
+flag on all members that are up. Without this, an unclean mirror below a unify would wait forever for its heal.
 """
 
 from __future__ import annotations
@@ -17,8 +17,10 @@ from .members import Members
 
 
 async def shown(members: Members, call: Call, entry: LookedUp) -> LookedUp:
-    """The answer to a lookup of the root; `SUSPECT_KEY` is in its xdata if a member is suspect. Lookups of applications
-    do without this round of calls, as only an afr reads the key."""
+    """Return the reply to a lookup of the root, with `SUSPECT_KEY` in its xdata if any member is unclean.
+
+    Only an afr reads the key, so lookups by applications skip the extra round trip.
+    """
     if entry.iatt.gfid != ROOT_GFID or call.pid >= 0 or SUSPECT_KEY in (entry.xdata or {}):
         return entry
     outcomes = await members.ask_children(Translator.lookup, call, ROOT_LOC)
@@ -28,8 +30,10 @@ async def shown(members: Members, call: Call, entry: LookedUp) -> LookedUp:
 
 
 async def end(members: Members, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
-    """An afr above has healed all members that are up. A member that is down will say again that it is suspect when it
-    comes up. EPERM for applications."""
+    """Clear the unclean flag on all members that are up, after an afr above has healed them.
+
+    A member that is down reports the flag again when it comes up. Applications get EPERM.
+    """
     up = [node for node in members.nodes if node.state is State.UP]
     error = first_error(await fan_out(up, Translator.setxattr, call, ROOT_LOC, values))
     if error is not None:

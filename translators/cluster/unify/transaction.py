@@ -1,8 +1,8 @@
-"""Every change of names runs under entry locks on the namespace, one for each of these names.
+"""Run entry operations under entry locks on the namespace, one lock for each affected name.
 
-A change or a lookup that meets an intent waits for the locks of the names in the intent. If the intent is then still
-there, its client has died, or could not complete the change. So the change is completed or undone (see finishing.py).
-Then the work that met the intent starts again.
+An operation or lookup that encounters an intent waits for the locks of the names in the intent. If the intent is still
+there afterwards, its client crashed or could not complete the operation. That operation is then completed or rolled
+back (see `finish`), and the work that encountered the intent is retried.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from .members import Members
 R = TypeVar("R")
 
 ATTEMPTS_MAX = 16
-"""How often work starts again because of other clients' changes, before it fails with EBUSY."""
+"""Maximum attempts of work that conflicts with other clients' operations, before it fails with EBUSY."""
 
 
 async def read_settled(members: Members, work: Callable[[], Awaitable[R]]) -> R:
-    """Run work that only reads, and takes no locks."""
+    """Run read-only `work` without locks. If it encounters an intent, resolve the intent and retry."""
     for _ in range(ATTEMPTS_MAX):
         try:
             return await work()
@@ -37,12 +37,14 @@ async def read_settled(members: Members, work: Callable[[], Awaitable[R]]) -> R:
 
 
 async def change_names(members: Members, locs: tuple[Loc, ...], work: Callable[[], Awaitable[R]]) -> R:
-    """Run work that changes these names, under their locks. The caller starts this in the graph's tasks: otherwise a
-    cancelled caller would leave the change in the middle."""
+    """Run `work`, which changes the names `locs`, under their entry locks.
+
+    The caller must run this in a task of the graph. Otherwise cancellation would interrupt the operation midway.
+    """
     if not members.knows_its_disks:
         await look_at_disks(members)
     if len(locs) == 1 and members.is_alone and members.own_locks.take_if_free(name := (locs[0].parent, locs[0].name)):
-        try:  # the usual case, in the fewest steps
+        try:  # fast path for the common case
             return await work()
         except Unsettled as unsettled:
             met = unsettled
@@ -60,7 +62,7 @@ async def change_names(members: Members, locs: tuple[Loc, ...], work: Callable[[
 
 
 async def settle(members: Members, gfid: Gfid, intent: Intent) -> None:
-    """Wait for the change that an intent is about. If the change was left in the middle, complete or undo it."""
+    """Wait for the operation that wrote `intent`. If it was interrupted, complete it or roll it back."""
     async with locked(members, intent.locs):
         if await intent_on(members, gfid) == intent:
             await finish(members, gfid, intent)

@@ -1,7 +1,7 @@
-"""A disk gets a twin: the spec puts a mirror in its place, with the disk as one copy and an empty one as the other.
+"""Keep the id of a disk that the spec replaces with a mirror of that disk and an empty one.
 
-The mirror takes over the id of the disk. As a new child it would get another one, and the unify would miss the disk for
-ever, though all its files are there.
+The mirror inherits the id of the disk. As a new child it would get a new id, and the unify would report the disk as
+missing forever, although all its files are there.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from .mirrors_below import mirrors_in
 
 
 async def take_over_id(members: Members, child: Translator, missed: Collection[str]) -> bool:
-    """For a child without an id. True if it is a mirror that has got one of the `missed` ids from a copy."""
+    """If `child`, which has no id, is a mirror with a `missed` id on one replica, give it that id and return True."""
     if child not in mirrors_in(child):
         return False
     keys = members.keys.disk_id, members.keys.milestone

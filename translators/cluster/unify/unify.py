@@ -1,4 +1,4 @@
-"""cluster/unify: the files of many children in one tree."""
+"""The cluster/unify translator, which presents the files of many children as one tree."""
 
 from __future__ import annotations
 
@@ -84,10 +84,10 @@ R = TypeVar("R")
 log = logging.getLogger("volgraph.unify")
 
 FIRST_WORD_SECONDS = 10.0
-"""How long a unify waits for members that say neither up nor down, before it tells its parents whether it is up."""
+"""How long a unify waits for every member to report up or down before it reports its own state to its parents."""
 
 LOOK_AGAIN_SECONDS = 10.0
-"""How often the disks are looked at while a child is kept out."""
+"""Interval at which the members are verified again while a child is quarantined."""
 
 SELF_HEAL_OFF = ("off", "no", "false", "disable", "0")
 SELF_HEAL_ON = ("on", "yes", "true", "enable", "1", "foreground", "background")
@@ -159,9 +159,9 @@ class Unify(OnePlace):
 
     _scheduler: Scheduler = attrs.field(init=False, repr=False)
     _waits_for_members: bool = attrs.field(init=False, default=True, repr=False)
-    """True until each member has said whether it is up, or `FIRST_WORD_SECONDS` are over."""
+    """True until every member has reported its state, or `FIRST_WORD_SECONDS` have passed."""
     _told_out: Collection[str] = attrs.field(init=False, factory=set[str], repr=False)
-    """The children that were kept out when the parents were told last."""
+    """The children that were quarantined when the parents were last notified."""
     _looks_again: bool = attrs.field(init=False, default=False, repr=False)
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
@@ -183,12 +183,12 @@ class Unify(OnePlace):
         if self.scheduler == "nufa":
             return partial(near_first, self.local)
         if self.scheduler == "switch":
-            with suppress(ValueError):  # `problems` tells
+            with suppress(ValueError):  # reported by `problems`
                 return partial(by_pattern, cases_of(self.cases))
         return policy_named(self.scheduler)
 
     def problems(self) -> Sequence[tuple[str | None, str, str]]:
-        """Options that do not fit together."""
+        """Return the conflicts between options, each as (option key, message, hint)."""
         found: list[tuple[str | None, str, str]] = []
         names = [child.name for child in self.children]
         if self.namespace in self.children:
@@ -213,7 +213,7 @@ class Unify(OnePlace):
     def warnings(self) -> Sequence[str]:
         if self.scheduler == "alu":
             return ["scheduler 'alu' is the same as 'free': only the free space counts"]
-        with suppress(ValueError):  # `problems` tells
+        with suppress(ValueError):  # reported by `problems`
             return [why for case in cases_of(self.cases) if (why := why_it_misleads(case.pattern))]
         return []
 
@@ -225,7 +225,7 @@ class Unify(OnePlace):
         for _, message, hint in self.problems():
             raise ValueError(f"{self.name}: {message}: {hint}")
         self._scheduler.turn = self.seams.random.randrange(len(self.children))
-        self._scheduler.chance.seed(self.seams.random.getrandbits(64))  # the seams ask the kernel for each number
+        self._scheduler.chance.seed(self.seams.random.getrandbits(64))  # the seams make a system call per number
         self.members.owner_salt = self.seams.random.getrandbits(64).to_bytes(8, "big")
         self.tasks.start_daemon(pass_milestones(self.members))
 
@@ -233,10 +233,10 @@ class Unify(OnePlace):
         await self.members.journal.close()
         await pass_milestone(self.members)
 
-    # --- members that come and go ------------------------------------------------------------------------------------
+    # --- member events ------------------------------------------------------------------------------------------------
 
     def notify(self, event: Event) -> None:
-        """Parents hear of each member that comes up or goes down: then an afr above can heal the changes it missed."""
+        """Handle an event. Parents are notified of every member's state change, so that an afr above can heal."""
         if isinstance(event, ParentUp) and self._waits_for_members:
             self.tasks.start_daemon(self._stop_waiting())
         if isinstance(event, Contention) and self.members.leases.heard(event):
@@ -253,8 +253,8 @@ class Unify(OnePlace):
             self.tasks.start(self._look_at_disks())
 
     async def _look_at_disks(self) -> None:
-        """At once, so that `status` tells of a disk that is not mounted. If this fails, the next fop looks again."""
-        with suppress(OSError):  # `health` tells why
+        """Verify the members now, so that `status` reports an unmounted disk. If this fails, the next fop retries."""
+        with suppress(OSError):  # `health` reports the error
             await look_at_disks(self.members)
             self.graph.node_changed()
             await pay(self.members)
@@ -268,9 +268,8 @@ class Unify(OnePlace):
 
     @property
     def health(self) -> str:
-        """For people: `up` or `down`; what is wrong with the namespace; which children are being emptied; and
-        whether files are lost, or there twice."""
-        troubles = [self._trouble().removeprefix(f"{self.name}: ").replace(",", "")]  # a comma would divide it
+        """A status line: `up` or `down`, then namespace errors, draining children, and lost or duplicated files."""
+        troubles = [self._trouble().removeprefix(f"{self.name}: ").replace(",", "")]  # commas separate the items
         troubles += [
             f"{child.name} can only be read (drain {child.name} saves its files)"
             for child in self.children
@@ -296,7 +295,7 @@ class Unify(OnePlace):
         return f"{name} gets no new files (drain {name} empties it; drain --undo {name} uses it again)"
 
     def _trouble(self) -> str:
-        """Why the disks cannot be used, if it is not that one is away."""
+        """Return why the members failed verification, or "" if they did not or one is merely offline."""
         look = self.members.looking
         try:
             if look is not None and look.settled:
@@ -309,36 +308,38 @@ class Unify(OnePlace):
     async def look_over(
         self, adopt: bool = False, below: bytes = b"/", keep: str = "", change: bool = True, discard: bool = False
     ) -> list[Finding]:
-        """Compare the namespace with the children (see looking_over.py). With `adopt`, enter what only a child has.
-        With `discard`, remove the names of lost files."""
+        """Compare the namespace with the children (see `LookingOver`).
+
+        With `adopt`, add orphans to the namespace. With `discard`, remove the names of lost files.
+        """
         too_few = self._has_too_few if self.scheduler == "switch" else None
         looking = LookingOver(self.members, adopt, below, keep, change, discard, too_few)
         return await self.tasks.start(looking.run())
 
     async def require_every_disk(self) -> None:
-        """ENOTCONN: a disk is away that may have files. EIO: the namespace is lost."""
+        """Raise ENOTCONN if a disk that may have files is offline, and EIO if the namespace is lost."""
         await look_at_disks(self.members)
         self.members.require_every_disk()
 
     async def discard_lost(self, spares: Spares) -> None:
-        """Remove the names of those lost files that the caller has elsewhere. ENOTCONN: a disk is away."""
+        """Remove the names of the lost files that the caller has elsewhere. Raise ENOTCONN if a disk is offline."""
         await self.tasks.start(LookingOver(self.members, discard=True, spares=spares).run())
 
     async def has_entered(self, gfid: Gfid) -> bool:
-        """Does the namespace know this object? If only a child has it, nobody sees it."""
+        """Return whether the namespace has this object. An object that only a child has is invisible."""
         return await is_at(self.members, self.members.namespace, gfid, Loc(gfid))
 
     async def known_disks(self) -> list[str]:
-        """The names of the disks that belong to the volume, whether the spec names them or not."""
+        """Return the names of the disks that belong to the volume, whether or not they are in the spec."""
         return await known_names(self.members)
 
     async def forget_disk(self, name: str) -> None:
-        """Await a disk no more that is dead. Its files are lost; their names stay until they are removed."""
+        """Remove a dead disk from the volume. Its files are lost; their names remain until they are removed."""
         await forget(self.members, name)
         await self._look_at_disks()
 
     async def drain(self, name: str, report: Report = lambda moved: None) -> Moved:
-        """Move all files of a child to the others."""
+        """Migrate all files of a child to the other children."""
         return await drain(self.members, self._scheduler, name, report)
 
     async def undo_drain(self, name: str) -> None:
@@ -347,26 +348,32 @@ class Unify(OnePlace):
     async def balance(
         self, report: Report = lambda moved: None, moved: Moved | None = None, fewer_copies: bool = False
     ) -> Moved:
-        """Move files from full children to emptier ones. `moved` is what was moved before. `fewer_copies`: also to
-        children that keep fewer copies."""
+        """Migrate files from full children to emptier ones.
+
+        `moved` is earlier progress to add to. With `fewer_copies`, children that keep fewer replicas are also targets.
+        """
         return await balance(self.members, self._scheduler, report, moved or Moved(), fewer_copies)
 
     def _has_too_few(self, holder: Translator, name: bytes) -> bool:
-        """Would a new file of this name get more copies? It does not matter which children are up."""
+        """Return whether a new file with this name would get more replicas, regardless of which children are up."""
         members = self.members
         taking = [each for each in members.by_name if each not in {*members.draining, *self.read_only_subvolumes}]
         group = [members.by_name[each] for each in group_for(cases_of(self.cases), taking, name) if each in taking]
         return bool(group) and has_too_few(holder, group, name)
 
     async def _note_if_too_few(self, holder: Translator, name: bytes) -> None:
-        """Many programs save a file under another name first. If no person hears of it, it keeps its single copy."""
+        """Warn and set a flag if a file is given a name whose pattern requires more replicas than its holder keeps.
+
+        Many applications save under a temporary name first. Unless the operator is warned, the file keeps its single
+        replica.
+        """
         if not self.members.has_too_few_copies and self._has_too_few(holder, name):
             log.warning("%s: %r gets %s", self.name, os.fsdecode(name), TOO_FEW)
-            with suppress(OSError):  # the next heal notes it
+            with suppress(OSError):  # the next heal sets the flag
                 await note_too_few_copies(self.members, True)
 
     async def _look_again(self) -> None:
-        """While a child is kept out: another client may accept its disk."""
+        """Verify the members periodically while a child is quarantined, as another client may accept its disk."""
         while self.members.kept_out:
             await self.seams.clock.sleep(LOOK_AGAIN_SECONDS)
             self.members.generation += 1
@@ -379,13 +386,13 @@ class Unify(OnePlace):
         return {name: f"{why} ({next_step(name, why)})" for name, why in reasons.items()}
 
     async def accept(self, name: str) -> None:
-        """Use the disk that stands at this child's place, though it is not the one that was there."""
+        """Use the disk that is now at this child, although it is not the expected one."""
         await accept(self.members, name)
         await self._look_at_disks()
 
     @property
     def settled(self) -> bool:
-        """False while the unify finds out which disks it has."""
+        """False while the unify is verifying its members."""
         look = self.members.looking
         has_looked = look is not None and look.settled and self.members.looked == self.members.generation
         return has_looked or self.state is not State.UP
@@ -397,7 +404,7 @@ class Unify(OnePlace):
             self._tell_parents()
 
     def _tell_parents(self) -> None:
-        """Up while the namespace and at least one child are up."""
+        """Report the unify's state. It is up while the namespace and at least one child are up."""
         if self._waits_for_members and any(node.state is State.UNKNOWN for node in self.below):
             return
         self._waits_for_members = False
@@ -407,14 +414,17 @@ class Unify(OnePlace):
             away = self.members.children_away if self.namespace.state is State.UP else [self.namespace]
             self.rise(ChildDown(self, ", ".join(map(self.members.why_away, away))))
 
-    # --- fops: names. Changes run in the graph's tasks: so they are completed even if their caller is cancelled ------
+    # --- fops: entries; changes run in the graph's tasks, so they complete even if the caller is cancelled ------------
 
     def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
         return glance(self.members, call, loc, path)
 
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
-        """ENOTCONN for a file whose child is down. A file that is lost, or on two children, has its name and mode; what
-        needs the contents is EIO."""
+        """Look up an object.
+
+        A file that is offline, lost or on two children is still found, with attributes from the namespace and the
+        label; see `iatt_for` for the exceptions. Access to the data of a lost or duplicated file is EIO.
+        """
         if not self.members.knows_its_disks:
             await look_at_disks(self.members)
         try:
@@ -429,16 +439,16 @@ class Unify(OnePlace):
             held = None if found.held is None else found.held.xdata
             return LookedUp(iatt_for(call, found), found.entry.postparent, merged_xdata(found.entry.xdata, held))
         if self.self_heal not in SELF_HEAL_OFF:
-            with suppress(OSError):  # what is wrong on a child hides no directory
+            with suppress(OSError):  # a problem on a child must not hide the directory
                 await directory_heal.compare(self.members, loc, found.entry.iatt)
         entry = LookedUp(found.entry.iatt, found.entry.postparent, self.members.without_own(found.entry.xdata))
         return await suspicion.shown(self.members, call, entry)
 
     async def _as_saved_anew(self, call: Call, loc: Loc, found: Found) -> Found:
-        """What stands at a name after a file that a person has saved there was entered."""
+        """Try to adopt a file that replaced `found` out of band, then look up `loc` again."""
         assert found.replaced_on is not None
         place = Loc(parent=loc.parent, name=loc.name)
-        with suppress(OSError):  # the names cannot be changed now: the next lookup tries again
+        with suppress(OSError):  # entries cannot be changed now; the next lookup retries
             await self.tasks.start(follow_saved_file(self.members, found.replaced_on, place, found.gfid))
         return await self._find_settled(call, loc)
 
@@ -446,8 +456,10 @@ class Unify(OnePlace):
         return await read_settled(self.members, lambda: find(self.members, call, loc))
 
     def _change(self, work: Coroutine[Any, Any, R]) -> Awaitable[R]:
-        """Run a change in a task of the graph, so that it is completed even if its caller is cancelled. With disks of
-        this machine it mostly ends at once, and needs no task."""
+        """Run a change in a task of the graph, so that it completes even if the caller is cancelled.
+
+        On local disks it usually completes synchronously and needs no task.
+        """
         members = self.members
         members.change.resolve(None)
         return members.tasks.begin(work) if members.wait_in_any_task else members.tasks.start(work)
@@ -526,7 +538,7 @@ class Unify(OnePlace):
         return self._change(attributes.fsetattr(self.members, call, fd, new))
 
     async def statfs(self, call: Call, loc: Loc) -> Space:
-        """The sum over the children that are up."""
+        """Return the sum over the children that are up or, with `HOLDER_KEY`, the space of a file's holder."""
         if call.asked(HOLDER_KEY) is not None and loc.gfid != ROOT_GFID:
             holder, _ = await place_of(self.members, call, loc)
             space = await holder.statfs(call.with_xdata(None), ROOT_LOC)
@@ -551,7 +563,7 @@ class Unify(OnePlace):
         """Sync the directory on the namespace and all children. ENOTCONN if one of them is down."""
         return reply_of_all(await fan_out(self.below, Translator.fsyncdir, call, fd, datasync))
 
-    # --- fops: entry locks, which are a directory's ------------------------------------------------------------------
+    # --- fops: entry locks, which belong to a directory and so to the namespace ---------------------------------------
 
     def entrylk(
         self, call: Call, domain: str, loc: Loc, name: bytes | None, command: EntryLockCommand, type: LockType
@@ -568,7 +580,7 @@ class Unify(OnePlace):
         closed(self.members, fd)
         if state is None:
             super().release(fd)
-        else:  # no other node has it open, and there may be many
+        else:  # it is open on this node only, and there may be many nodes
             state.lease.place.release(fd)
 
     def forget(self, gfid: Gfid) -> None:

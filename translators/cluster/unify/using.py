@@ -1,8 +1,8 @@
-"""A call on the contents, xattrs or locks of one object goes to the node that has them.
+"""Route a fop on the data, xattrs or locks of one object to the node that has them.
 
-While this client holds the lease of a child (see leases.py), what it knows of files there is right. Otherwise files may
-be moving. Then each call takes a lock of its file, and asks the namespace where the file is. An fd that was opened
-before the move is opened anew.
+While this client holds the lease on a child (see `Leases`), the cached locations of files on that child are valid.
+Otherwise files may be migrating, so each call locks its file and asks the namespace where the file is. An fd that was
+opened before a migration is reopened.
 """
 
 from __future__ import annotations
@@ -41,26 +41,26 @@ Wind = Callable[[Translator, Loc], Awaitable[R]]
 """Calls a fop on the node that has the object."""
 
 ATTEMPTS_MAX = 16
-"""How often a call follows a file that moves on, before it fails with EBUSY."""
+"""How often a call follows a file that keeps migrating, before it fails with EBUSY."""
 
 FOR_REOPENING = ~(os.O_CREAT | os.O_EXCL | os.O_TRUNC)
 
 
 @define(eq=False)
 class Opened:
-    """What a unify knows of an open fd."""
+    """The unify's state for an open fd."""
 
     lease: Lease
     """Its `place` is the node on which the fd is open."""
     readv: Callable[..., Awaitable[Data]]
-    """The `readv` of that node. It is kept here, so that no read has to look it up."""
+    """The bound `readv` of that node, cached to save an attribute lookup on every read."""
     flags: int = os.O_RDWR
     noted: bool = False
-    """The file is among `Members.written`: the next write need not see to that."""
+    """The file is already in `Members.written`, so the next write need not add it."""
 
 
 def opened(members: Members, fd: Fd, flags: int, place: Translator, since: int) -> None:
-    """Remember where an fd is open. `since`: the number of the newest lease when the search for the file began."""
+    """Record where an fd is open. `since` is the number of the newest lease when the search for the file began."""
     opened_under(members, fd, flags, members.leases.known_since(place, since) or Lease(place, held=False))
 
 
@@ -77,7 +77,7 @@ def closed(members: Members, fd: Fd) -> None:
 
 
 def flushed(members: Members, gfid: Gfid) -> None:
-    """The label of a file is about to be written. A later write through any fd outdates it again."""
+    """Mark a file as clean just before its label is written. A later write through any fd marks it dirty again."""
     members.written.discard(gfid)
     for fd in members.open_files.get(gfid, ()):
         fd.slots[members.unify].noted = False
@@ -106,7 +106,7 @@ def _at(members: Members, call: Call, target: Loc | Fd, lease: Lease | None, win
 
 
 async def _search(members: Members, call: Call, target: Loc | Fd, wind: Wind[R]) -> R:
-    """Find out where the object is, and call the fop there."""
+    """Locate the object, and call the fop there."""
     await look_at_disks(members)
     for _ in range(ATTEMPTS_MAX):
         since = members.leases.number
@@ -125,7 +125,7 @@ async def _search(members: Members, call: Call, target: Loc | Fd, wind: Wind[R])
                 if isinstance(target, Fd):
                     await _follow(members, target, place, since)
                 return await lease.counted(wind(place, Loc(gfid)), _raise_moved)
-            if not await members.leases.take(place):  # else the file is looked up again, under the lease
+            if not await members.leases.take(place):  # with a new lease, look the file up again under it
                 return await members.tasks.start(_with_lock(members, target, gfid, place, found.label, wind))
         except _Moved:
             continue
@@ -133,7 +133,7 @@ async def _search(members: Members, call: Call, target: Loc | Fd, wind: Wind[R])
 
 
 class _Moved(Exception):
-    """The file is at another place by now."""
+    """The file has migrated since it was located."""
 
 
 async def _raise_moved() -> Any:
@@ -143,7 +143,7 @@ async def _raise_moved() -> Any:
 async def _with_lock(
     members: Members, target: Loc | Fd, gfid: Gfid, place: Translator, label: Label | None, wind: Wind[R]
 ) -> R:
-    """Call the fop under a lock that keeps the file where it is. Finished though the caller is cancelled."""
+    """Call the fop under a lock that prevents migration. Runs to completion even if the caller is cancelled."""
     owner = members.own_call()
 
     async def lock(command: LockCommand, type: LockType) -> None:
@@ -167,7 +167,7 @@ async def _with_lock(
 
 
 async def _follow(members: Members, fd: Fd, place: Translator, since: int) -> None:
-    """An fd that is open on another node, or on a copy that has moved away since, is opened here."""
+    """Reopen `fd` on `place` if it is open on another node, or on the old copy of a migrated file."""
     state: Opened | None = fd.slots.get(members.unify)
     if state is None:
         return
@@ -178,7 +178,7 @@ async def _follow(members: Members, fd: Fd, place: Translator, since: int) -> No
 
 
 async def _has_moved(members: Members, fd: Fd, place: Translator) -> bool:
-    """Whether the fd is open on an old copy. That one has lost all its names, but not the mark of the mover."""
+    """Return whether the fd is open on the old copy of a migrated file, which has no names but carries `MOVED_KEY`."""
     try:
         await place.fgetxattr(members.own_call(), fd, MOVED_KEY)
     except OSError as error:
@@ -189,8 +189,10 @@ async def _has_moved(members: Members, fd: Fd, place: Translator) -> bool:
 
 
 async def follow_open_files(members: Members, gfid: Gfid) -> None:
-    """Before a name of a file goes, which may be its last one: open the fds of this client where the file is now.
-    Without a name they would not find it any more."""
+    """Reopen this client's fds of a file at its current location, before one of its names is removed.
+
+    That name may be the last one, after which the fds could no longer find the file.
+    """
     for fd in list(members.open_files.get(gfid, ())):
         state: Opened | None = fd.slots.get(members.unify)
         if state is not None and not state.lease.held:
@@ -199,8 +201,10 @@ async def follow_open_files(members: Members, gfid: Gfid) -> None:
 
 
 async def _at_removed(members: Members, fd: Fd, wind: Wind[R]) -> R:
-    """The file has lost its last name, and lives on where it is open. ESTALE if it was moved away from there before,
-    and another client has removed it: this fd would see old contents."""
+    """Call the fop on an unlinked file, which exists only where it is open.
+
+    Raise ESTALE if the file migrated before another client removed it, as this fd would see stale data.
+    """
     state: Opened | None = fd.slots.get(members.unify)
     if state is None:
         raise fail(errno.ESTALE, fd.gfid.text)
@@ -208,20 +212,20 @@ async def _at_removed(members: Members, fd: Fd, wind: Wind[R]) -> R:
     if not state.lease.held:
         if await _has_moved(members, fd, place):
             raise fail(errno.ESTALE, f"{fd.gfid.text} was moved to another disk, and removed there")
-        state.lease = Lease(place)  # no mover touches it
+        state.lease = Lease(place)  # an unlinked file is never migrated
     return await wind(place, Loc(fd.gfid))
 
 
-# --- requests that may wait for long ---------------------------------------------------------------------------------
+# --- blocking lock requests -------------------------------------------------------------------------------------------
 
 
 def wait_for_lock(
     members: Members, call: Call, target: Loc | Fd, wind: Wind[R], undo: Callable[[Translator], Awaitable[object]]
 ) -> Awaitable[R]:
-    """Ask for a lock that another program may keep for long. `undo` gives it back.
+    """Request a lock that another client may hold for long. `undo` releases it.
 
-    Such a request is not counted, as a mover would have to wait for it. So the file may have moved when the lock is
-    granted: then the lock is asked for at the new place.
+    The request is not counted as in flight, as a migration would have to wait for it. So the file may have migrated by
+    the time the lock is granted. The lock is then requested again at the new location.
     """
     lease = _lease_of(members, target) if isinstance(target, Fd) else members.known_lease(target.gfid)
     if lease is None or not lease.held:
@@ -255,7 +259,7 @@ async def _wait_for_lock(
 
 
 def _place(members: Members, call: Call, target: Loc | Fd) -> Awaitable[Lease]:
-    """Where the object is; an fd is open there afterwards."""
+    """Locate the object. If `target` is an fd, it is open at that location afterwards."""
 
     def told(place: Translator, _: Loc) -> ReadyReply[Lease]:
         return ReadyReply(Lease(place, held=False))

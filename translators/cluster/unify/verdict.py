@@ -1,6 +1,6 @@
-"""What the answers of the namespace and the children mean together, as pure functions.
+"""Pure functions that combine the replies of the namespace and the children.
 
-`entry` is always the namespace's answer about an object, `held` the answer of the child that holds the file.
+`entry` is always the namespace's reply for an object, and `held` the reply of the file's holder.
 """
 
 from __future__ import annotations
@@ -13,17 +13,19 @@ from volgraph.graph import Gfid, Iatt, LookedUp, Outcome, Xdata, fail
 from volgraph.graph.errors import DAMAGED
 
 ABSENT = frozenset((errno.ENOENT, errno.ESTALE, errno.ENOTDIR))
-"""The errnos of a node that lacks an object. ENOTDIR: the node has a file in the place of the object's directory."""
+"""The errors of a node that lacks an object. ENOTDIR: the node has a file in place of the parent directory."""
 
 NOT_OURS = ABSENT | {errno.ENODATA}
-"""ENODATA: at this name the node has an object without a gfid, which another program has made."""
+"""Adds ENODATA: the node has an object without a gfid under this name, which was created out of band."""
 
 NO_ROOM = frozenset((errno.ENOSPC, errno.EDQUOT))
-"""The errnos of a full disk. Each directory is on all disks: a full one must not keep the others from getting a new
-one, and gets it later."""
+"""The errors of a full disk.
+
+Every directory is on all disks. A full disk must not make a mkdir fail on the others, so it gets the directory later.
+"""
 
 SET_ID = stat.S_ISUID | stat.S_ISGID
-"""A write takes these bits from a file, and only its holder sees the write. So a file has them only if both have."""
+"""A write clears these bits, and only the holder sees it. So they count only if set on both holder and namespace."""
 
 DAMAGED_THERE = "the disk finds it damaged: unmount the disk, repair it with fsck, and mount it again"
 
@@ -34,8 +36,8 @@ PARENT_LOCKS = "glusterfs.parent-entrylk"
 
 
 def merged(entry: Iatt, held: Iatt) -> Iatt:
-    """The attributes of a file: mode and owner from the namespace, the rest from the holder."""
-    one, other = entry.st, held.st  # each file of a listing comes here
+    """Return the attributes of a file: mode and owner from the namespace, the rest from the holder."""
+    one, other = entry.st, held.st  # hot path: runs for every file in a listing
     if (
         one.st_mode == other.st_mode
         and one.st_uid == other.st_uid
@@ -48,12 +50,12 @@ def merged(entry: Iatt, held: Iatt) -> Iatt:
 
 
 def merged_or_none(entry: Iatt | None, held: Iatt | None) -> Iatt | None:
-    """The same for replies that may leave attributes out."""
+    """Like `merged`, for replies that may omit attributes."""
     return held if entry is None or held is None else merged(entry, held)
 
 
 def merged_xdata(entry: Xdata | None, held: Xdata | None) -> Xdata | None:
-    """The xdata of a file's lookup: the holder's, but the locks on the name are the namespace's."""
+    """Return the xdata for the lookup of a file: the holder's, with the entry locks reported by the namespace."""
     if entry is not None and PARENT_LOCKS in entry:
         return {**(held or {}), PARENT_LOCKS: entry[PARENT_LOCKS]}
     return held
@@ -63,9 +65,10 @@ def merged_xdata(entry: Xdata | None, held: Xdata | None) -> Xdata | None:
 
 
 def only_holder(gfid: Gfid, outcomes: Sequence[Outcome[LookedUp]]) -> Outcome[LookedUp] | None:
-    """The one answer that is about this gfid; None if every child is sure to lack the object.
+    """Return the only outcome that has this gfid, or None if every child certainly lacks the object.
 
-    EIO if two children have the object. ENOTCONN or EIO if only a child that is down or fails may have it.
+    Raise EIO if two children have the object. Raise ENOTCONN or EIO if only a child that is down or failing may have
+    it.
     """
     holders = [outcome for outcome in outcomes if outcome.value is not None and outcome.value.iatt.gfid == gfid]
     if len(holders) > 1:
@@ -78,7 +81,7 @@ def only_holder(gfid: Gfid, outcomes: Sequence[Outcome[LookedUp]]) -> Outcome[Lo
 
 
 def require_sure(outcomes: Iterable[Outcome[LookedUp]]) -> None:
-    """Raise if a child may have an object without saying so: ENOTCONN for one that is down, EIO for one that fails."""
+    """Raise if a child's reply is inconclusive: ENOTCONN if the child is down, EIO if it failed."""
     unsure = [outcome for outcome in outcomes if outcome.errno not in NOT_OURS and not outcome.ok]
     down = [outcome.child.name for outcome in unsure if outcome.errno == errno.ENOTCONN]
     if down:
@@ -89,7 +92,7 @@ def require_sure(outcomes: Iterable[Outcome[LookedUp]]) -> None:
 
 
 def of_same_type(entry: Iatt, holder: Outcome[LookedUp]) -> LookedUp:
-    """The holder's answer. EIO if the file has another type there than in the namespace."""
+    """Return the holder's reply. Raise EIO if the file type differs from that in the namespace."""
     assert holder.value is not None
     if holder.value.iatt.kind != entry.kind:
         raise differing_type(entry, holder.child.name)
