@@ -1,8 +1,8 @@
-"""Comparing a range of a file on several children, without sending its bytes.
+"""Compare a range of a file across children without transferring the data.
 
-A brick answers with MD5, or with SHA-256: that is the default of volumes that GlusterFS 10 makes
-(`storage.fips-mode-rchecksum`). Where both kinds meet, as in a mirror of such a volume and a local disk, equal bytes
-would look different. So the bytes behind each MD5 are read, and get a SHA-256, too.
+A brick returns MD5 or SHA-256. SHA-256 is the default for volumes created by GlusterFS 10
+(`storage.fips-mode-rchecksum`). If both kinds occur, as in a mirror of such a volume and a local disk, equal data would
+appear different. So the data is then read from each child that returned MD5, and hashed with SHA-256.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from volgraph.graph import Call, Checksums, Fd, Translator, fan_out
 from volgraph.graph.in_full import read_in_full
 
 FIPS_KEY = "fips-mode-rchecksum"
-"""A reply with this key has a SHA-256."""
+"""The xdata key that marks a reply's checksum as SHA-256."""
 
 
 async def range_checksums(children: Sequence[Translator], call: Call, fd: Fd, offset: int, length: int) -> list[bytes]:
-    """The checksums of the range, in the order of the children."""
+    """Return the checksum of the range on each child, in the order of `children`."""
     replies = [outcome.reply for outcome in await fan_out(children, Translator.rchecksum, call, fd, offset, length)]
     if len({_is_sha256(reply) for reply in replies}) < 2:
         return [bytes(reply.strong) for reply in replies]

@@ -1,5 +1,4 @@
-"""What names of files say: whether they fit a pattern, what kind of file it is, and whether it is another version of a
-file that a heal has kept."""
+"""File name helpers: pattern matching, extensions, temporary names, and the names of conflict copies."""
 
 from __future__ import annotations
 
@@ -10,28 +9,30 @@ from fnmatch import fnmatchcase
 from volgraph.graph.types import NAME_BYTES_MAX
 
 ENDING = re.compile(rb"(?<=.)\.(?=\d*[A-Za-z])[A-Za-z\d]{1,10}\Z", re.DOTALL)
-"""`.jpg`, and not the whole of `.profile`, nor the `.12` of a date."""
+"""Matches an extension such as `.jpg`, but not the whole of `.profile` or the `.12` of a date."""
 KEPT = re.compile(rb"\.conflict-.+-\d{4}-\d\d-\d\d(-\d+)?(\.[A-Za-z\d]{1,10})?\Z", re.DOTALL)
 PART_OF_TABLE = re.compile(rb"\w+=.*|.+\.(?:parquet|orc|arrow|feather|avro)", re.DOTALL | re.IGNORECASE)
-"""`part-0.parquet` and `city=Oslo`. pandas and pyarrow read every file in a table's folder, unless its name begins
-with `_`."""
+"""Matches the parts of a partitioned table, such as `part-0.parquet` and `city=Oslo`.
+
+pandas and pyarrow read every file in a table's directory unless its name starts with `_`.
+"""
 UNFINISHED = re.compile(rb"\.(.+)\.(?:[A-Za-z\d]{6}|[\da-f]{12})|(.+)\.(?:part|partial|crdownload|tmp)", re.DOTALL)
-"""The names under which rsync, our fsspec, browsers and many other programs write a file before they rename it."""
+"""Matches the temporary names that rsync, our fsspec backend, browsers and many other applications write to."""
 
 
 def name_to_come(name: bytes) -> bytes:
-    """`a.jpg` for `.a.jpg.Xy12zQ` and for `a.jpg.part`. Any other name is its own."""
+    """Return the final name of a temporary file: `a.jpg` for `.a.jpg.Xy12zQ` or `a.jpg.part`. Otherwise `name`."""
     found = UNFINISHED.fullmatch(name)
     return (found[1] or found[2]) if found else name
 
 
 def fits(name: bytes, pattern: str) -> bool:
-    """Capital letters make no difference: a camera writes `IMG_1.JPG`, and who writes `*.jpg` means that, too."""
+    """Match a glob case-insensitively: a camera writes `IMG_1.JPG`, and `*.jpg` is meant to include it."""
     return fnmatchcase(os.fsdecode(name).lower(), pattern.lower())
 
 
 def why_it_misleads(pattern: str) -> str:
-    """For a warning about a pattern that fits no file, or hardly one; else ""."""
+    """Return a warning for a pattern that matches no file or hardly any, and otherwise ""."""
     if "/" in pattern:
         return f"the pattern '{pattern}' fits no file: it is compared with the name alone, not with the folder"
     if ",*" in pattern.replace(" ", ""):
@@ -40,22 +41,27 @@ def why_it_misleads(pattern: str) -> str:
 
 
 def with_tag(name: bytes, tag: str) -> bytes:
-    """`film.mkv` with `.from-b` is `film.from-b.mkv`: programs know a file by its ending. A long name is shortened."""
+    """Insert `tag` before the extension, by which applications recognize a file. Truncate a long name.
+
+    `film.mkv` with `.from-b` becomes `film.from-b.mkv`.
+    """
     found = ENDING.search(name)
     ending = tag.encode() + (found[0] if found else b"")
     return cut(name[: found.start()] if found else name, NAME_BYTES_MAX - len(ending)) + ending
 
 
 def version_of(name: bytes, tag: str) -> bytes:
-    """The name for another version of a file or directory. That of a part of a table is `_part-0.parquet` and the tag,
-    so that no program takes it for more rows."""
+    """Return the name for a conflict copy of a file or directory.
+
+    For a part of a table that is `_part-0.parquet` followed by the tag, so that no application reads it as more rows.
+    """
     if PART_OF_TABLE.fullmatch(name) and len(name) + len(tag.encode()) + 1 < NAME_BYTES_MAX - 3:
         return b"_" + name + tag.encode()
     return with_tag(name, tag)
 
 
 def cut(name: bytes, length: int = NAME_BYTES_MAX) -> bytes:
-    """Shorten a name, but not within a character of UTF-8."""
+    """Truncate a name to `length` bytes, at a UTF-8 character boundary."""
     if len(name) <= length:
         return name
     while length and name[length] & 0xC0 == 0x80:
@@ -64,30 +70,30 @@ def cut(name: bytes, length: int = NAME_BYTES_MAX) -> bytes:
 
 
 def is_kept_version(name: bytes) -> bool:
-    """Is this a name that a heal has given to another version of a file?"""
+    """Return whether this is the name of a conflict copy."""
     return KEPT.search(name) is not None
 
 
 def without_tag(version: bytes) -> bytes:
-    """`a.jpg` for `a.conflict-b-2025-12-31.jpg`. A part of a table keeps its `_`."""
+    """Remove the conflict tag: `a.jpg` for `a.conflict-b-2025-12-31.jpg`. A part of a table keeps its `_`."""
     found = KEPT.search(version)
     return version[: version.rindex(b".conflict-")] + ((found and found[2]) or b"")
 
 
 def file_of(version: bytes) -> bytes:
-    """The name of the file beside which a version was kept. Of a very long name the end is missing."""
+    """Return the original name of a conflict copy. A very long name lacks the part that was truncated."""
     name = without_tag(version)
     is_hidden = name.startswith(b"_") and version.startswith(name) and PART_OF_TABLE.fullmatch(name[1:])
     return name[1:] if is_hidden else name
 
 
 def may_be_shortened(name: bytes) -> bool:
-    """A cut leaves up to three bytes unused."""
+    """Return whether a name may have been truncated. `cut` leaves up to three bytes unused."""
     return len(name) >= NAME_BYTES_MAX - 3
 
 
 def may_be_version_of(version: bytes, file: bytes) -> bool:
-    """For a version with a shortened name."""
+    """Return whether `version`, a conflict copy with a truncated name, may belong to `file`."""
     beginning = version[: version.rindex(b".conflict-")]
     ending = file_of(version).removeprefix(beginning)
     return file.startswith(beginning) and file.endswith(ending) and not is_kept_version(file)

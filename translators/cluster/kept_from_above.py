@@ -1,7 +1,7 @@
-"""Extended attributes that translators above a cluster keep on its objects. They belong to the object, not to a brick.
+"""Xattrs that translators above a cluster store on its objects.
 
-Their names begin like those that a brick keeps for itself. A copy of the object must have them, too.
+Their prefix is that of a brick's internal xattrs, but they belong to the object, so every copy of it must have them.
 """
 
 KEPT_FROM_ABOVE = ("trusted.glusterfs.shard.", "trusted.glusterfs.dht")
-"""The sizes of a file that is cut into blocks; the layout of a directory, and where a link file leads."""
+"""The sizes of a sharded file; the layout of a directory and the target of a link file."""

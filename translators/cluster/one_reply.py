@@ -1,4 +1,4 @@
-"""One reply for a fop that was wound to several children."""
+"""Combine the outcomes of a fop that was sent to several children into one reply."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ R = TypeVar("R")
 
 
 def first_error(outcomes: Iterable[Outcome[Any]]) -> OSError | None:
-    """The error for the caller of a change that failed on some nodes: ENOTCONN comes before all others."""
+    """Return the error to report for a change that failed on some nodes, or None. ENOTCONN takes precedence."""
     errors = [outcome.error for outcome in outcomes if outcome.error is not None]
     return min(errors, key=lambda error: error.errno != errno.ENOTCONN, default=None)
 
 
 def reply_of_all(outcomes: Sequence[Outcome[R]]) -> R:
-    """The first reply, if the fop succeeded on every node. Otherwise this raises the error."""
+    """Return the first reply if the fop succeeded on every node. Otherwise raise `first_error`."""
     error = first_error(outcomes)
     if error is not None:
         raise error
@@ -28,7 +28,10 @@ def reply_of_all(outcomes: Sequence[Outcome[R]]) -> R:
 
 
 def total_space(outcomes: Sequence[Outcome[Space]]) -> Space:
-    """The space of all children that answered, in units of the first child's. ENOTCONN if no child answered."""
+    """Return the total space of the children that replied, in the block size of the first of them.
+
+    If none replied, raise `first_error`, or ENOTCONN if there is no error.
+    """
     spaces = [outcome.value for outcome in outcomes if outcome.value is not None]
     if not spaces:
         raise first_error(outcomes) or fail(errno.ENOTCONN)

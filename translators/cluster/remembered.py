@@ -1,7 +1,7 @@
-"""What a unify remembers of a file that it cannot reach, told to an afr above together with the error.
+"""What a unify has recorded about an unreachable file, passed to an afr above along with the error.
 
-The marks of the afr stand on the file, and go away with its disk. Without them, the afr would take a copy that this one
-blames for a good one, and read an old version.
+The afr's pending counters are stored on the file, and become unavailable with its disk. Without them the afr would
+treat a replica that this one blames as good, and read stale data.
 """
 
 from __future__ import annotations
@@ -14,17 +14,20 @@ from volgraph.graph.missed import ALIKE_NS
 @frozen
 class Remembered:
     blames: frozenset[str]
-    """The keys under which the file counts missed changes."""
+    """The xattr keys under which the file blames other replicas."""
     size: int
     mtime_ns: int
 
     def is_newer_than(self, key: str, copy: Iatt) -> bool:
-        """`key`: that of the copy. Blame alone is not enough: a crash may have left it after a heal."""
+        """Return whether the recorded file is newer than the replica `copy`, whose blame key is `key`.
+
+        Blame alone is not enough, as a crash may have left it behind after a heal.
+        """
         return key in self.blames and (copy.size != self.size or self.mtime_ns - copy.mtime_ns > ALIKE_NS)
 
 
 class OutOfReach(OSError):
-    """The error of a lookup for such a file. It does not travel over the network."""
+    """A lookup error that carries a `Remembered`. That part is not sent over the network."""
 
     def __init__(self, error: OSError, remembered: Remembered) -> None:
         super().__init__(error.errno, error.strerror, error.filename)

@@ -1,4 +1,4 @@
-"""A cluster keeps notes on the roots of its children. Some must be on the disk before the next step."""
+"""Sync the metadata that a cluster stores on the roots of its children. Some must be durable before the next step."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Translator
 from volgraph.graph.keys import ITSELF_KEY
 
 INTERNAL_PID = -1
-"""The pid of calls that no application made."""
+"""The pid of internal calls."""
 REFUSALS = (errno.EOPNOTSUPP, errno.EPERM, errno.EACCES, errno.EROFS)
-"""With these errors a child says that it cannot store such xattrs. Then the cluster works without its notes."""
+"""Errors that mean a child cannot store such xattrs. The cluster then works without them."""
 NEVER_SYNCED = (*REFUSALS, errno.EINVAL)
-"""With these errors of a sync a child says that it has nothing to sync."""
+"""Errors from a sync that mean the child has nothing to sync."""
 
 
 async def synced(node: Translator) -> None:
-    """Sync what stands on a child's root. A child that never syncs anything is used all the same."""
+    """Sync the metadata on a child's root. A child that does not support syncing is still used."""
     call, root = Call(pid=INTERNAL_PID, xdata={ITSELF_KEY: 1}), Fd(ROOT_GFID, is_dir=True)
     await node.opendir(call, ROOT_LOC, root)
     try:

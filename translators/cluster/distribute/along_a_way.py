@@ -1,5 +1,8 @@
-"""Looking up a whole path. The directories on it are on all children: so the child that the last name is hashed to
-tells whether they still stand where they did, and looks up the name in the same message."""
+"""Look up a whole path in one round trip.
+
+The directories on the path exist on all children. So the hashed child of the last name can verify them and look up that
+name in the same message.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The children of a distribute: which are up, and what is known of the objects on them."""
+"""Shared state for the children of a distribute: which are up, and what is cached about their objects."""
 
 from __future__ import annotations
 
@@ -20,54 +20,56 @@ from .name_hash import hash_of, hashed_part, hashes_of
 from .room import Room
 
 MDS_KEY = "trusted.glusterfs.dht.mds"
-"""On one copy of a directory, the one that counts: a number that is not zero while other copies may have other extended
-attributes."""
+"""The xattr that marks the authoritative (MDS) copy of a directory.
+
+Its value is a counter that is nonzero while the other copies may have different xattrs.
+"""
 
 OWN_PREFIX = LAYOUT_KEY
-"""All extended attributes of a distribute begin so. Callers neither see nor change them."""
+"""The prefix of all internal xattrs of a distribute. Callers can neither read nor change them."""
 
 OF_FILES = {LINKTO_KEY: 256}
 OF_ANY = {LAYOUT_KEY: 16, **OF_FILES, MDS_KEY: 4}
-"""The attributes that tell where a file is, and where any object is, with their sizes."""
+"""The xattrs to request, with their sizes, to locate a file (`OF_FILES`) or any object (`OF_ANY`)."""
 
 OWN_PID = -4
-"""The pid of calls that a distribute makes by itself. Bricks refuse nothing to a pid below zero."""
+"""The pid of a distribute's internal calls. Bricks refuse nothing to a negative pid."""
 
 FREE_SECONDS = 1.0
-"""How long a name counts as free after no child had it."""
+"""How long a negative lookup result is cached."""
 FREE_MAX = 1024
 
 NOT_FOR_ONE_CHILD = frozenset(("gfid-req", "link-count"))
-"""Keys of a lookup's xdata that no single child may answer."""
+"""Lookup xdata keys that are not forwarded, because no single child can answer them."""
 
 
 @define
 class Known:
-    """What is known of one object. Other clients may have changed it since."""
+    """Cached facts about one object. Other clients may have made them stale."""
 
     place: Translator | None = None
     """The child that has the file."""
     layout: Layout | None = None
-    """Of a directory."""
+    """The layout of a directory."""
     counts: Translator | None = None
-    """Of a directory: the child whose attributes count, where copies differ."""
+    """For a directory: the MDS child, whose attributes win if the copies differ."""
     parent: Gfid | None = None
     name: bytes = b""
-    """Where a directory was found last."""
+    """With `parent`: where a directory was last found."""
 
 
 class Children:
-    """What all files of this folder use of the node."""
+    """The state of a distribute that all modules of this package share."""
 
     def __init__(
         self, node: Translator, patterns: Iterable[re.Pattern[bytes]], leaving: Collection[str], room: Room
     ) -> None:
         self.node = node
-        """Each fd that is opened through the node has its state in this node's slot."""
+        """The translator. It is the key in `Fd.slots` for every fd that is opened through it."""
         self.name = node.name
         self.all = node.children
         self.leaving = [child for child in node.children if child.name in leaving]
-        """Those that are about to be taken out of the volume."""
+        """The children that are being decommissioned."""
         self.room = room
         self.known: Inodes[Known] = Inodes(Known)
         self.owner_salt = b""
@@ -81,7 +83,7 @@ class Children:
     def tasks(self) -> Tasks:
         return self.node.tasks
 
-    # --- which are up ------------------------------------------------------------------------------------------------
+    # --- child state --------------------------------------------------------------------------------------------------
 
     @property
     def up(self) -> list[Translator]:
@@ -92,31 +94,34 @@ class Children:
         return [child for child in self.all if child.state is not State.UP]
 
     def some_up(self) -> list[Translator]:
-        """Those that are up, for a fop that needs at least one. ENOTCONN."""
+        """Return the children that are up, or raise ENOTCONN if there are none."""
         if up := self.up:
             return up
         raise fail(errno.ENOTCONN, f"{self.name}: {', '.join(child.name for child in self.all)} down")
 
     def require(self, children: Sequence[Translator], why: str) -> None:
-        """ENOTCONN unless all of these are up."""
+        """Raise ENOTCONN unless all these children are up."""
         if away := [child.name for child in children if child.state is not State.UP]:
             raise fail(errno.ENOTCONN, f"{self.name}: {', '.join(away)} down, and {why}")
 
     def called(self, name: str) -> Translator | None:
-        """The child of that name, as a link file has it."""
+        """Return the child with this name, as given in a link file, or None."""
         return self._by_name.get(name)
 
     # --- names -------------------------------------------------------------------------------------------------------
 
     def found_free(self, loc: Loc) -> None:
-        """No child has the name."""
+        """Record that no child has this name."""
         if len(self._free) >= FREE_MAX:
             self._free.clear()
         self._free[loc.parent, loc.name] = self.node.seams.clock.monotonic()
 
     def was_free(self, loc: Loc) -> bool:
-        """Was a name found free just now? Then who makes it need not ask all children again: if another client has made
-        it since, the child to which it is hashed says so. Each such answer counts once."""
+        """Return whether the name was just found to be free, and consume that result.
+
+        If so, a create need not query all children again: should another client have created the name since, the hashed
+        child reports it.
+        """
         found = self._free.pop((loc.parent, loc.name), None)
         return found is not None and self.node.seams.clock.monotonic() - found < FREE_SECONDS
 
@@ -131,23 +136,26 @@ class Children:
     # --- calls -------------------------------------------------------------------------------------------------------
 
     def own_call(self, xdata: Mapping[str, Any] | None = None) -> Call:
-        """A call of the node's own, as root. Each has another lock owner."""
+        """Return a call for an internal fop, as root and with a unique lock owner."""
         return Call(pid=OWN_PID, lk_owner=self.owner_salt + next(self._owners).to_bytes(8, "big"), xdata=xdata)
 
 
 def by_system(call: Call) -> Call:
-    """A step of a caller's change, which the caller need not be allowed to take alone. It bears the caller's time."""
+    """Return `call` as root, for a step of an operation that the caller may not be permitted to take on its own.
+
+    The caller's timestamp is kept.
+    """
     return attrs.evolve(call, uid=0, gid=0, groups=(), pid=OWN_PID, xdata=None)
 
 
 def asking(call: Call, keys: Xdata = OF_ANY) -> Call:
-    """The same call, which also asks where the object is."""
+    """Return `call` with added requests for the xattrs that locate the object."""
     xdata = {key: value for key, value in (call.xdata or {}).items() if key not in NOT_FOR_ONE_CHILD}
     return call.with_xdata({**xdata, **keys})
 
 
 def without_own(xdata: Xdata | None) -> Xdata | None:
-    """Extended attributes, as a reply has them, without those of the distribute itself."""
+    """Return the xdata of a reply without the distribute's internal xattrs."""
     if not xdata or not any(key.startswith(OWN_PREFIX) for key in xdata):
         return xdata
     return {key: value for key, value in xdata.items() if not key.startswith(OWN_PREFIX)} or None

@@ -1,4 +1,4 @@
-"""The copies of a directory, one on each child, as their answers to one lookup tell of them."""
+"""Combine the children's lookup replies for a directory, of which each child has a copy."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from .children import MDS_KEY, Children, asking, without_own
 from .layouts import LAYOUT_KEY, Layout, Range, is_complete
 
 ABSENT = frozenset((errno.ENOENT, errno.ESTALE))
-"""The errnos of a child that lacks an object, or the directory that it is in."""
+"""The errors of a child that lacks an object or its parent directory."""
 
 LOOKS_MAX = 4
-"""How often the children are asked before their answers count as different."""
+"""Number of lookups before differing gfids are reported as an error."""
 
 Answers = Mapping[Translator, Outcome[LookedUp]]
 
@@ -35,13 +35,13 @@ NO_CHANGE_MISSED = bytes(4)
 
 @define
 class Copies:
-    """What the children answered about one directory."""
+    """The children's replies for one directory."""
 
     children: Children
     replies: Mapping[Translator, LookedUp]
-    """The copies, in the order of the children."""
+    """The reply for each copy, in the order of the children."""
     missing: Sequence[Translator]
-    """The children that are sure to have none."""
+    """The children that certainly lack the directory."""
 
     @property
     def gfid(self) -> Gfid:
@@ -58,13 +58,15 @@ class Copies:
 
     @property
     def are_marked(self) -> bool:
-        """Does one of them bear the mark of the copy that counts?"""
+        """Whether any copy carries `MDS_KEY`."""
         return any(MDS_KEY in (reply.xdata or {}) for reply in self.replies.values())
 
     @property
     def counts(self) -> Translator | None:
-        """The child that takes part in each change of the directory's attributes, and so is right where copies differ.
-        None: it is away, so it is not known which one it is."""
+        """The MDS child, or None if it is offline and so cannot be identified.
+
+        It is included in every change of the directory's attributes, so its copy is right if the copies differ.
+        """
         marked = [child for child, reply in self.replies.items() if MDS_KEY in (reply.xdata or {})]
         if marked:
             return marked[0]
@@ -73,7 +75,7 @@ class Copies:
 
     @property
     def are_alike(self) -> bool:
-        """False only if it is known which one is right."""
+        """Whether all copies have the same mode and owner. Also true if the MDS child is unknown."""
         if self.counts is None:
             return True
         right = rights(self.replies[self.counts].iatt)
@@ -81,19 +83,19 @@ class Copies:
 
     @property
     def lack_xattrs(self) -> bool:
-        """Has a change of extended attributes not reached all copies?"""
+        """Whether an xattr change has not reached all copies."""
         return any(map(changes_missed, self.replies.values()))
 
     @property
     def are_whole(self) -> bool:
-        """Is there nothing to mend that could be mended now?"""
+        """Whether there is nothing that could be healed now."""
         if self.missing or not self.are_alike:
             return False
         return not self.everyone_answered or (is_complete(self.layout) and not self.lack_xattrs)
 
     @property
     def joined(self) -> LookedUp:
-        """The directory as callers see it."""
+        """The merged reply that callers see."""
         first = self.replies[self.counts or next(iter(self.replies))]
         xdata = {key: value for reply in self.replies.values() for key, value in (reply.xdata or {}).items()}
         iatt = joined(first.iatt, [reply.iatt for reply in self.replies.values()])
@@ -101,18 +103,18 @@ class Copies:
 
 
 def changes_missed(reply: LookedUp) -> int:
-    """The number that a copy bears if it counts: below zero while other copies may lack extended attributes."""
+    """Return the counter in `MDS_KEY`, which is negative while other copies may have missed xattr changes."""
     told = (reply.xdata or {}).get(MDS_KEY)
     return int.from_bytes(told, "big", signed=True) if isinstance(told, bytes) and len(told) == 4 else 0
 
 
 def rights(iatt: Iatt) -> tuple[int, int, int]:
-    """What all copies have in common, besides their names."""
+    """Return the attributes that must be equal on all copies: mode, owner and group."""
     return iatt.mode, iatt.uid, iatt.gid
 
 
 def joined(first: Iatt, copies: Sequence[Iatt]) -> Iatt:
-    """The attributes of a directory. Each time is that of the copy that was changed last."""
+    """Return the attributes `first`, with each timestamp set to the latest among `copies`."""
     latest = {name: max(getattr(iatt, name) for iatt in copies) for name in ("atime_ns", "mtime_ns", "ctime_ns")}
     if all(getattr(first, name) == time for name, time in latest.items()):
         return first
@@ -120,13 +122,16 @@ def joined(first: Iatt, copies: Sequence[Iatt]) -> Iatt:
 
 
 async def ask_for_copies(children: Children, call: Call, loc: Loc, answers: Answers) -> Copies:
-    """Look up a directory on each child that is up. `answers`: of children that were asked already. ENOENT ESTALE
-    ENOTDIR; ENOTCONN: a child that is away may have it; EIO: the children have different ones."""
+    """Look up a directory on every child that is up. `answers` has the replies that were already received.
+
+    Raise ENOENT, ESTALE or ENOTDIR as a lookup does, ENOTCONN if an offline child may have the directory, and EIO if
+    the children have different directories.
+    """
     for _ in range(LOOKS_MAX):
         copies = await _ask_once(children, call, loc, answers)
         if all(reply.iatt.gfid == copies.gfid for reply in copies.replies.values()):
             return copies
-        answers = {}  # another client may have replaced the directory between two answers
+        answers = {}  # another client may have replaced the directory between two replies
     names = " and ".join(child.name for child in copies.replies)
     raise fail(errno.EIO, f"{children.name}: {names} have different directories called {loc.name!r}")
 

@@ -1,4 +1,4 @@
-"""What is known of a directory: its attributes, its layout, and the child that counts where its copies differ."""
+"""Look up and cache a directory's attributes, layout and MDS child."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ from .mending import mend
 
 
 async def look(children: Children, call: Call, loc: Loc, answers: Answers | None = None) -> LookedUp:
-    """A directory as it is after what is wrong with its copies was mended. `answers`: of children that were asked
-    already. Errors as of `ask_for_copies`."""
+    """Look up a directory, healing its copies first if necessary.
+
+    `answers` has the replies that were already received. Raises the same errors as `ask_for_copies`.
+    """
     copies = await ask_for_copies(children, call, loc, answers or {})
     if not copies.are_whole:
-        with suppress(OSError):  # what is wrong on one child hides no directory
+        with suppress(OSError):  # a problem on one child must not hide the directory
             await children.tasks.start(mend(children, loc, copies, wait=not holds_locks.get()))
         copies = await ask_for_copies(children, call, loc, {})
     known = children.known[copies.gfid]
@@ -30,7 +32,7 @@ async def look(children: Children, call: Call, loc: Loc, answers: Answers | None
 
 
 async def layout_of(children: Children, directory: Gfid) -> Layout:
-    """As it was read last. ESTALE ENOTDIR EINVAL."""
+    """Return the cached layout, or read it if there is none. May raise ESTALE, ENOTDIR or EINVAL."""
     known = children.known.known(directory)
     if known is not None and known.layout is not None:
         return known.layout
@@ -38,7 +40,7 @@ async def layout_of(children: Children, directory: Gfid) -> Layout:
 
 
 async def read_layout(children: Children, directory: Gfid) -> Layout:
-    """As it is now."""
+    """Read the current layout from the children."""
     try:
         await look(children, children.own_call(), Loc(directory))
     except FileNotFoundError as error:
@@ -47,8 +49,10 @@ async def read_layout(children: Children, directory: Gfid) -> Layout:
 
 
 async def child_that_counts(children: Children, directory: Gfid) -> Translator:
-    """The child that has the locks of a directory, and takes part in each change of its attributes. ENOTCONN: it is
-    away."""
+    """Return the MDS child of a directory, or raise ENOTCONN if it is offline.
+
+    That child has the directory's locks, and is included in every change of its attributes.
+    """
     known = children.known.known(directory)
     if known is None or known.counts is None:
         await look(children, children.own_call(), Loc(directory))

@@ -1,4 +1,4 @@
-"""cluster/distribute: each file on one child, found by the hash of its name."""
+"""The cluster/distribute translator, which stores each file on one child, chosen by the hash of its name."""
 
 from __future__ import annotations
 
@@ -85,11 +85,10 @@ from .using import (
 R = TypeVar("R")
 
 FIRST_WORD_SECONDS = 10.0
-"""How long a distribute waits for children that say neither up nor down, before it tells its parents whether it is
-up."""
+"""How long a distribute waits for every child to report up or down before it reports its own state to its parents."""
 
 HEAL_INDEX_KEYS = frozenset(("glusterfs.xattrop_index_gfid", "glusterfs.xattrop_dirty_gfid"))
-"""The index of objects with marks: each child has one of its own objects, and no child has all."""
+"""The keys of the heal indexes. They are hidden, as each child indexes only its own objects and none has them all."""
 
 
 def _is_pattern(text: str) -> str:
@@ -164,7 +163,7 @@ class Distribute(Translator):
     dht: Children = attrs.field(init=False, repr=False)
     _inner_locks: InnerLocks = attrs.field(init=False, factory=InnerLocks, repr=False)
     _waits_for_children: bool = attrs.field(init=False, default=True, repr=False)
-    """True until each child has said whether it is up, or `FIRST_WORD_SECONDS` are over."""
+    """True until every child has reported its state, or `FIRST_WORD_SECONDS` have passed."""
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
     listed_at_once: ClassVar[int] = PAGE_BYTES
@@ -179,12 +178,12 @@ class Distribute(Translator):
         self.dht.owner_salt = self.seams.random.getrandbits(64).to_bytes(8, "big")
 
     def detours(self) -> Mapping[str, Callable[..., Awaitable[Any]]]:
-        """An only child answers all fops itself."""
+        """With a single child, bind all fops directly to that child."""
         if len(self.children) > 1:
             return {}
         return {name: getattr(self.child, name) for name in (*FOPS, *PASSING_BY)}
 
-    # --- children that come and go -----------------------------------------------------------------------------------
+    # --- child events -------------------------------------------------------------------------------------------------
 
     def notify(self, event: Event) -> None:
         if len(self.children) == 1 or event.source not in self.children:
@@ -203,7 +202,7 @@ class Distribute(Translator):
             self._tell_parents()
 
     def _tell_parents(self) -> None:
-        """Up while one child is up."""
+        """Report the distribute's state. It is up while at least one child is up."""
         if self._waits_for_children and any(child.state is State.UNKNOWN for child in self.children):
             return
         self._waits_for_children = False
@@ -212,7 +211,7 @@ class Distribute(Translator):
         elif self.state is not State.DOWN:
             self.rise(ChildDown(self, ", ".join(f"{child.name} down" for child in self.children)))
 
-    # --- fops: names. Changes run in the graph's tasks: so they are completed even if their caller is cancelled ------
+    # --- fops: entries; changes run in the graph's tasks, so they complete even if the caller is cancelled ------------
 
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
         return (await find(self.dht, call, loc)).answer
@@ -271,8 +270,10 @@ class Distribute(Translator):
         return await (await self._reader(loc.gfid)).readlink(call, Loc(loc.gfid), size)
 
     async def _reader(self, gfid: Gfid) -> Translator:
-        """A child that has an object, for what it tells without attributes. A file is looked up, as it may have
-        moved."""
+        """Return a child that has the object, for a fop whose reply has no attributes.
+
+        A file is looked up first, as it may have migrated.
+        """
         return await reader(self.dht, gfid)
 
     async def setattr(self, call: Call, loc: Loc, new: NewAttributes) -> Changed:
@@ -287,10 +288,10 @@ class Distribute(Translator):
         return await set_attributes(self.dht, call, fd, new, lambda child, call, new: child.fsetattr(call, fd, new))
 
     async def statfs(self, call: Call, loc: Loc) -> Space:
-        """The sum over the children that are up."""
+        """Return the sum over the children that are up."""
         return total_space(await fan_out(self.dht.up, Translator.statfs, call, ROOT_LOC))
 
-    # --- fops: contents ----------------------------------------------------------------------------------------------
+    # --- fops: data ---------------------------------------------------------------------------------------------------
 
     async def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> Acknowledged:
         if flags & os.O_TRUNC:
@@ -336,8 +337,11 @@ class Distribute(Translator):
     async def copy_file_range(
         self, call: Call, fd_in: Fd, offset_in: int, fd_out: Fd, offset_out: int, length: int, flags: int = 0
     ) -> Copied:
-        """EXDEV between files on different children, and for a file on the move: the caller copies by reading and
-        writing."""
+        """Copy within one child.
+
+        Raise EXDEV if the files are on different children or the target is migrating. The caller then falls back to
+        reads and writes.
+        """
         source, target = await settled(self.dht, call, fd_in), await settled(self.dht, call, fd_out)
         if source is not target or (await find(self.dht, call.with_xdata(None), Loc(fd_out.gfid))).copied_to:
             raise fail(errno.EXDEV, f"{self.name}: the files are on different children")
@@ -345,7 +349,7 @@ class Distribute(Translator):
 
     async def flush(self, call: Call, fd: Fd) -> Acknowledged:
         places = places_of_fd(self.dht, fd)
-        if len(places) == 1:  # this needs no task
+        if len(places) == 1:  # fast path: no task needed
             return await places[0].flush(call, fd)
         return reply_of_all(await fan_out(places, Translator.flush, call, fd))
 
@@ -355,7 +359,7 @@ class Distribute(Translator):
     # --- fops: directories -------------------------------------------------------------------------------------------
 
     async def opendir(self, call: Call, loc: Loc, fd: Fd) -> Acknowledged:
-        """On all children that are up. One on which a person has removed the directory has nothing to list."""
+        """Open a directory on all children that are up. One from which it was removed out of band lists nothing."""
         outcomes = await fan_out(self.dht.some_up(), Translator.opendir, call, Loc(loc.gfid), fd)
         refused = [outcome for outcome in outcomes if outcome.errno not in {0, errno.ENOTCONN, *ABSENT}]
         on = [outcome.child for outcome in outcomes if outcome.ok]
@@ -378,7 +382,7 @@ class Distribute(Translator):
         return await listing.page(call, fd, size, offset, plus=plus)
 
     async def fsyncdir(self, call: Call, fd: Fd, datasync: int = 0) -> Acknowledged:
-        """ENOTCONN if a child is down."""
+        """Sync the directory on all children. Raise ENOTCONN if one is down."""
         return reply_of_all(await fan_out(self.children, Translator.fsyncdir, call, fd, datasync))
 
     # --- fops: extended attributes -----------------------------------------------------------------------------------
@@ -434,10 +438,11 @@ class Distribute(Translator):
         return await change_file(self.dht, call, fd, lambda child, call: child.fremovexattr(call, fd, name))
 
     async def xattrop(self, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]) -> Xattrs:
-        """Of a directory, on the child that counts alone.
+        """Update the counters of a file, or those of a directory on its MDS child only.
 
-        Several children keep no record of the names that another copy has missed. A file that was renamed, and then
-        lost with its child, would seem removed, and a healer above would remove the last copy."""
+        With several children, no journal is kept of the entry changes that another replica missed. A file that was
+        renamed and then lost with its child would appear removed, and a healer above would delete its last replica.
+        """
         _refuse_write(values)
         at = Loc(loc.gfid)
         if await self._is_dir(call, loc.gfid):

@@ -1,4 +1,4 @@
-"""A directory can be removed if no child has anything in it but link files that lead nowhere."""
+"""Check that a directory can be removed: no child may have anything in it but dangling link files."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ LISTING_BYTES = 64 * 1024
 
 
 async def links_in_empty(children: Children, directory: Gfid) -> dict[Translator, list[bytes]]:
-    """The link files that are left in a directory, by child. ENOTEMPTY: there is more. Their files are gone: a file
-    stands in the same directory as its link files."""
+    """Return the link files left in a directory, by child. Raise ENOTEMPTY if there is anything else.
+
+    These link files are dangling, because a file is always in the same directory as its link files.
+    """
     asked = [children.tasks.start(_links_on(children, child, directory)) for child in children.all]
     return {child: await links for child, links in zip(children.all, asked, strict=True)}
 
@@ -35,7 +37,7 @@ async def _links_on(children: Children, child: Translator, directory: Gfid) -> l
 
 
 async def entries_on(children: Children, child: Translator, directory: Gfid) -> list[Entry]:
-    """The first entries that one child has in a directory: all of them, if there are few."""
+    """Return the first page of a directory's entries on one child. For a small directory, that is all of them."""
     fd = Fd(directory, os.O_RDONLY | os.O_DIRECTORY, is_dir=True)
     call = children.own_call({LINKTO_KEY: 256})
     await child.opendir(call, Loc(directory), fd)

@@ -1,4 +1,4 @@
-"""The fops on a directory's attributes: they go to all children."""
+"""The fops on a directory's attributes, which go to all children."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def stat(children: Children, call: Call, directory: Gfid) -> Attributes:
 
 
 async def setattr(children: Children, call: Call, directory: Gfid, new: NewAttributes) -> Changed:
-    """First on the child that counts. One that is away gets the attributes when the directory is looked up."""
+    """Set attributes on the MDS child first, then on the others. An offline child gets them on a later lookup."""
     first = await child_that_counts(children, directory)
     changed = await first.setattr(call, Loc(directory), new)
     others = [child for child in children.up if child is not first]
@@ -52,8 +52,11 @@ def _joined(copies: Iterable[Iatt | None]) -> Iatt | None:
 
 
 async def change_xattrs(children: Children, call: Call, directory: Gfid, change: Change, again: Change) -> Acknowledged:
-    """Set or remove extended attributes, first on the child that counts. It bears a number that is not zero until all
-    copies have them. `again`: the same for the other copies, which may have missed an earlier change."""
+    """Set or remove xattrs, on the MDS child first.
+
+    Its `MDS_KEY` counter is nonzero until all copies have the change. `again` is the variant of `change` for the other
+    copies, which may have missed an earlier change.
+    """
     first = await child_that_counts(children, directory)
     asked = await first.lookup(asking(children.own_call()), Loc(directory))
     marked = MDS_KEY in (asked.xdata or {})

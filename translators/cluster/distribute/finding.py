@@ -1,7 +1,7 @@
-"""What stands at a name, and on which child.
+"""Find the object at a name, and the child that has it.
 
-The child to which the name is hashed is asked first. It has the file, or a link file that says who has it. If it has
-neither, all children are asked: a file keeps its place when it is renamed, or when the volume grows.
+The hashed child is queried first. It has the file, or a link file that points to it. If it has neither, all children
+are queried, as a file stays on its child when it is renamed or the volume grows.
 """
 
 from __future__ import annotations
@@ -35,23 +35,23 @@ from .linking import make_link
 from .locking import locked, name_locks
 
 UNCERTAIN = ABSENT | {errno.ENOTCONN}
-"""Another child may have the object all the same."""
+"""Errors after which another child may still have the object."""
 
 
 @define
 class Found:
-    """An object of the volume."""
+    """The result of looking up an object."""
 
     answer: LookedUp
-    """As the caller gets it."""
+    """The reply for the caller."""
     place: Translator | None = None
-    """The child that has the file. None: it is a directory, which is on all children."""
+    """The child that has the file. None for a directory, which is on all children."""
     others: Sequence[Translator] = ()
-    """Other children with a link file of this name, or with a copy on the move."""
+    """Other children that have a link file with this name, or the target copy of a migration."""
     hidden: Sequence[Translator] = ()
-    """Children with another file of this name (see hidden_files.py)."""
+    """Children that have a different file with this name (see `clear_hidden`)."""
     copied_to: Translator | None = None
-    """The child to which GlusterFS is copying the file."""
+    """The child to which GlusterFS is migrating the file."""
 
     @property
     def gfid(self) -> Gfid:
@@ -62,16 +62,17 @@ class Found:
         return self.answer.iatt
 
     def require_expected(self, loc: Loc) -> None:
-        """ESTALE: the caller expects another object at the name."""
+        """Raise ESTALE if `loc` expects a different gfid."""
         if loc.gfid not in (NULL_GFID, self.gfid):
             raise fail(errno.ESTALE, loc.name)
 
 
 class Search:
-    """One lookup on several children. Each is asked once.
+    """One lookup across several children, each of which is queried once.
 
-    A name is asked for without the gfid that the caller expects there. A child that has another file of this name would
-    answer ESTALE, as if it had none."""
+    A name is looked up without the gfid that the caller expects. Otherwise a child with a different file under this
+    name would return ESTALE, as if it had none.
+    """
 
     def __init__(self, children: Children, call: Call, loc: Loc, answers: Answers | None = None) -> None:
         self.children = children
@@ -80,9 +81,9 @@ class Search:
         self.answers: dict[Translator, Outcome[LookedUp]] = {**(answers or {})}
 
     async def ask(self, children: Iterable[Translator | None]) -> None:
-        """Only those that are up, and were not asked yet."""
+        """Query those of `children` that are up and have not been queried yet."""
         some = [each for each in children if each is not None and each not in self.answers and each.state is State.UP]
-        if len(some) == 1:  # this needs no task
+        if len(some) == 1:  # fast path: no task needed
             outcome: Outcome[LookedUp] = Outcome(some[0])
             try:
                 outcome.value = await some[0].lookup(self.call, self.loc)
@@ -94,7 +95,7 @@ class Search:
                 self.answers[outcome.child] = outcome
 
     def target_of(self, child: Translator | None) -> Translator | None:
-        """Where the link file of a child leads to. None: the child has none."""
+        """Return the target of the link file on `child`, or None if there is no link file or no such child."""
         reply = None if child is None or child not in self.answers else self.answers[child].value
         if reply is None or not is_link(reply.iatt, reply.xdata):
             return None
@@ -110,12 +111,14 @@ class Search:
 
     @property
     def all_lack_it(self) -> bool:
-        """Has every child that was asked neither the object nor a link file of its name?"""
+        """Whether every queried child has neither the object nor a link file with its name."""
         return all(outcome.errno == errno.ENOENT for outcome in self.answers.values())
 
     def file(self, hashed: Translator | None) -> Found | None:
-        """The file, if a child that was asked has it. If two have one, that of the hashed child counts, or the one to
-        which its link file leads."""
+        """Return the file, if a queried child has it.
+
+        If two children have one, the hashed child wins, or else the child to which its link file points.
+        """
         having = [
             child
             for child, outcome in self.answers.items()
@@ -141,7 +144,10 @@ class Search:
         return Found(shown, place, others, hidden, target if copied else None)
 
     def error(self, hashed: Translator | None) -> OSError:
-        """Why nothing was found. ENOTCONN if a child that is away may have the file; EIO if an unknown one has it."""
+        """Return the error for a search that found nothing.
+
+        It is ENOTCONN if an offline child may have the file, and EIO if a child that is not in the spec has it.
+        """
         errors = [outcome.error for outcome in self.answers.values() if outcome.error is not None]
         for error in errors:
             if error.errno not in UNCERTAIN:
@@ -166,16 +172,16 @@ class Search:
 
 
 async def hashed_child(children: Children, directory: Gfid, name: bytes) -> Translator | None:
-    """The child for new files of that name. None: it is away, and has not said which names are its own."""
+    """Return the hashed child of a name, or None if it is offline and its hash range is unknown."""
     name_hash = children.hash_of(name)
     child = child_for(await directories.layout_of(children, directory), name_hash)
-    if child is None and not children.away:  # what is known is from before a child came back
+    if child is None and not children.away:  # the cached layout predates the return of a child
         child = child_for(await directories.read_layout(children, directory), name_hash)
     return child
 
 
 def where_it_belongs(children: Children, hashed: Translator, reply: LookedUp) -> LookedUp | None:
-    """The answer for the caller, if the child to which a name is hashed has the file itself. None: `find` tells."""
+    """Return the reply for the caller if the hashed child has the file itself, or None if `find` is needed."""
     if reply.iatt.is_dir or linkto_of(reply.xdata):
         return None
     children.known[reply.iatt.gfid].place = hashed
@@ -185,10 +191,10 @@ def where_it_belongs(children: Children, hashed: Translator, reply: LookedUp) ->
 async def find(
     children: Children, call: Call, loc: Loc, *, everywhere: bool = False, answers: Answers | None = None
 ) -> Found:
-    """What stands at a loc. ENOENT ESTALE ENOTDIR; ENOTCONN: a child that is away may have it.
+    """Look up `loc`. Raise ENOENT, ESTALE or ENOTDIR, or ENOTCONN if an offline child may have the object.
 
-    `everywhere`: ask all children at once, for a caller who expects to find nothing. `answers`: of children that were
-    asked already.
+    With `everywhere`, all children are queried concurrently, which suits a caller that expects to find nothing.
+    `answers` has the replies that were already received.
     """
     if not loc.named:
         return await find_object(children, call, loc.gfid)
@@ -197,7 +203,7 @@ async def find(
     await search.ask(children.all if everywhere else [hashed])
     first = None if hashed is None else search.answers.get(hashed)
     if first is not None and first.error is not None and first.errno not in UNCERTAIN:
-        raise first.error  # about the name itself, or the caller's rights
+        raise first.error  # an invalid name or missing permission
     await search.ask([search.target_of(hashed)])
     found = None if search.is_dir else search.file(hashed)
     if found is None:
@@ -209,7 +215,7 @@ async def find(
         if len(search.answers) < len(children.all) or not search.all_lack_it:
             raise search.error(hashed)
         if not everywhere:
-            children.found_free(loc)  # for the caller, who may be about to make it
+            children.found_free(loc)  # the caller may be about to create it
         raise fail(errno.ENOENT, loc.name)
     if found.hidden and (first is None or first.errno == errno.ENOTCONN):
         name = "a child" if hashed is None else hashed.name
@@ -221,17 +227,17 @@ async def find(
 
 
 async def _mend_link(children: Children, search: Search, hashed: Translator, found: Found) -> None:
-    """A file that is not where its name is hashed to needs a link file there, or some clients do not find it."""
+    """Repair a missing or wrong link file on the hashed child. Some clients need it to find the file."""
     assert found.place is not None
     if search.target_of(hashed) is found.place and search.gfid_on(hashed) == found.gfid:
         return
-    with suppress(OSError):  # the file is found all the same
+    with suppress(OSError):  # the file can still be found
         await children.tasks.start(_link_again(children, search.loc, hashed, found))
         found.others = [*{*found.others, hashed}]
 
 
 async def _link_again(children: Children, loc: Loc, hashed: Translator, found: Found) -> None:
-    """Unless another client is changing the name: then what was found is old already."""
+    """Create the link file, unless another client is changing the name, in which case `found` is already stale."""
     async with locked(children, *name_locks(hashed, loc.parent, loc.name), wait=False):
         search = Search(children, children.own_call(), loc)
         await search.ask(children.all)
@@ -242,7 +248,7 @@ async def _link_again(children: Children, loc: Loc, hashed: Translator, found: F
 
 
 async def find_or_none(children: Children, call: Call, loc: Loc) -> Found | None:
-    """The same for a name that is to be made: None if it is free."""
+    """Like `find`, for a name that is about to be created. Return None if it is free."""
     try:
         return await find(children, call, loc, everywhere=True)
     except FileNotFoundError:
@@ -250,7 +256,7 @@ async def find_or_none(children: Children, call: Call, loc: Loc) -> Found | None
 
 
 async def find_object(children: Children, call: Call, gfid: Gfid) -> Found:
-    """An object by its gfid. Where it was last is asked first."""
+    """Look up an object by gfid, starting with the child on which it was last seen."""
     known = children.known.known(gfid)
     search = Search(children, call, Loc(gfid))
     if known is not None and known.place is not None:
@@ -271,7 +277,7 @@ async def _directory(children: Children, call: Call, loc: Loc, answers: Answers)
 
 
 async def found_by_gfid(children: Children, call: Call, gfid: Gfid) -> Found:
-    """The same for a fop on an object that was found before: ESTALE if it is gone."""
+    """Like `find_object`, for a fop on an object that was looked up earlier. Raise ESTALE if it is gone."""
     try:
         return await find_object(children, call.with_xdata(None), gfid)
     except FileNotFoundError as error:
@@ -279,7 +285,7 @@ async def found_by_gfid(children: Children, call: Call, gfid: Gfid) -> Found:
 
 
 async def place_of(children: Children, call: Call, gfid: Gfid) -> Translator | None:
-    """The child that has a file, as far as is known; None for a directory. ESTALE."""
+    """Return the child that has a file, from the cache if possible, or None for a directory. May raise ESTALE."""
     known = children.known.known(gfid)
     if known is not None and known.place is not None:
         return known.place

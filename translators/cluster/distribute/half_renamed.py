@@ -1,7 +1,7 @@
-"""A directory that was renamed on some children only, as the client died in between.
+"""Recover a directory rename that reached only some children because the client crashed.
 
-The child to which a name is hashed is the first to take it, and the first to give it up: so it tells which name is
-right. Whoever looks the directory up by either name completes the rename, or undoes it.
+The hashed child of a name is the first to gain that name and the first to lose it, so it shows which name is right. A
+lookup of either name completes or rolls back the rename.
 """
 
 from __future__ import annotations
@@ -18,8 +18,10 @@ from .locking import locked, name_locks
 
 
 async def finish_rename(children: Children, loc: Loc, copies: Copies, *, wait: bool) -> None:
-    """Give a directory one name again, if children that lack it here have it elsewhere. EAGAIN, unless the caller
-    waits: somebody has a lock."""
+    """Give a directory a single name again, if the children that lack it at `loc` have it elsewhere.
+
+    Unless `wait` is true, raise EAGAIN if another client holds one of the locks.
+    """
     if not loc.named:
         return
     one, gfid = Loc(parent=loc.parent, name=loc.name), copies.gfid
@@ -34,15 +36,18 @@ async def finish_rename(children: Children, loc: Loc, copies: Copies, *, wait: b
             [child for child in children.up if await gfid_at(children, child, place) == gfid] for place in (one, other)
         ]
         if not at_one or not at_other:
-            return  # another client was still at it
+            return  # the rename was still in progress in another client
         right, wrong, to_move = (one, other, at_other) if hashed[0][1] in at_one else (other, one, at_one)
         for child in to_move:
             await _rename_on(children, child, wrong, right)
 
 
 async def _rename_on(children: Children, child: Translator, wrong: Loc, right: Loc) -> None:
-    """A client of GlusterFS may have made an empty directory at one of the names, as if it were missing there. Such a
-    one is replaced, on whichever side it is."""
+    """Rename a directory on one child.
+
+    A GlusterFS client may have created an empty directory under one of the names, taking it to be missing there. That
+    one is replaced, whichever name it has.
+    """
     try:
         await child.rename(children.own_call(), wrong, right)
     except OSError as error:
@@ -53,7 +58,7 @@ async def _rename_on(children: Children, child: Translator, wrong: Loc, right: L
 
 
 async def gfid_at(children: Children, child: Translator, loc: Loc) -> Gfid | None:
-    """What a child has at a loc; None: nothing."""
+    """Return the gfid at `loc` on a child, or None if there is nothing."""
     try:
         return (await child.lookup(children.own_call(), loc)).iatt.gfid
     except OSError as error:
@@ -63,7 +68,7 @@ async def gfid_at(children: Children, child: Translator, loc: Loc) -> Gfid | Non
 
 
 async def _place_on(children: Children, child: Translator, gfid: Gfid) -> Loc | None:
-    """Where a child has a directory. None: nowhere, or it does not tell."""
+    """Return the location of a directory on a child, or None if the child lacks it or does not report its path."""
     path = await path_on(children, child, gfid)
     if path is None:
         return None
@@ -75,7 +80,7 @@ async def _place_on(children: Children, child: Translator, gfid: Gfid) -> Loc | 
 
 
 async def path_on(children: Children, child: Translator, gfid: Gfid) -> bytes | None:
-    """The path that a child has for a directory. None: it does not tell."""
+    """Return the path of a directory on a child, or None if the child does not report it."""
     try:
         path = (await child.getxattr(children.own_call(), Loc(gfid), PATH_KEY)).values[PATH_KEY]
     except OSError:
@@ -84,7 +89,7 @@ async def path_on(children: Children, child: Translator, gfid: Gfid) -> bytes | 
 
 
 async def _hashed(children: Children, loc: Loc) -> Translator | None:
-    """The child to which a name is hashed."""
+    """Return the hashed child of a name."""
     above = children.known[loc.parent]
     if above.layout is None:
         above.layout = (await ask_for_copies(children, children.own_call(), Loc(loc.parent), {})).layout

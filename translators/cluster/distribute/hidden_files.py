@@ -1,8 +1,8 @@
-"""Different files of one name on several children. Callers see one; the others are hidden as long as it has the name.
+"""Resolve different files that have one name on several children.
 
-So a hidden file must leave before the name does, or it would be seen again. If a client died in a rename, the hidden
-file is a leftover, and is removed. Any other one may hold what somebody wrote while a child, or a copy, was away: it is
-kept beside under the name of a version.
+Callers see one of the files, which hides the others for as long as it has the name. So a hidden file must be moved
+before the name is removed, or it would reappear. One that was left by a client that crashed in a rename is deleted. Any
+other may contain data that was written while a child or a replica was offline, so it is saved as a conflict copy.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from .locking import locked, name_locks
 log = logging.getLogger("volgraph.distribute")
 
 REPLACED_KEY = f"{OWN_PREFIX}.volgraph-replaced-by"
-"""On a file that a rename is about to replace with a file of another child: the gfid of that one."""
+"""An xattr on a file that a rename is about to replace with a file on another child: the gfid of that file."""
 
 Kept = dict[Gfid, bytes]
-"""The new name of each file that was kept beside."""
+"""The name of each conflict copy, by gfid."""
 
 
 async def mark_replaced(children: Children, child: Translator, replaced: Gfid, by: Gfid) -> None:
-    """Before the first step of a rename in which two children have a file at the new name for a moment."""
-    with suppress(OSError):  # then a leftover is kept beside
+    """Set `REPLACED_KEY`, before a rename during which two children briefly have a file under the new name."""
+    with suppress(OSError):  # on failure a leftover is saved as a conflict copy
         await child.setxattr(children.own_call(), Loc(replaced), {REPLACED_KEY: bytes(by)})
 
 
@@ -43,8 +43,10 @@ async def _is_replaced(children: Children, child: Translator, gfid: Gfid, by: Gf
 
 
 async def clear_hidden(children: Children, call: Call, found: Found, loc: Loc) -> Kept:
-    """Take the name from the files that `found` hides. To be used under the lock of the name: else another client may
-    have made a file there since."""
+    """Delete or rename the files that `found` hides.
+
+    The caller must hold the lock on the name. Otherwise another client may have created a file there since.
+    """
     own, at, kept = by_system(call), Loc(parent=loc.parent, name=loc.name), Kept()
     for child in found.hidden:
         assert found.place is not None
@@ -60,13 +62,13 @@ async def clear_hidden(children: Children, call: Call, found: Found, loc: Loc) -
         kept[gfid] = beside.name
         name, version = os.fsdecode(at.name), os.fsdecode(beside.name)
         log.warning("%s: %s had another file called %r. It is kept as %r", children.name, child.name, name, version)
-        with suppress(OSError):  # this makes its link file; so does any later lookup
+        with suppress(OSError):  # creates its link file, as any later lookup would
             await find_or_none(children, children.own_call(), beside)
     return kept
 
 
 async def _free_name(children: Children, child: Translator, at: Loc) -> Loc:
-    """`name.conflict-photos-replicate-1-2025-12-31.jpg`, as a heal names a version."""
+    """Return a free name for a conflict copy, as a heal would: `name.conflict-photos-replicate-1-2025-12-31.jpg`."""
     day = time.strftime("%Y-%m-%d", time.gmtime(children.node.seams.clock.time_ns() // 10**9))
     tag = f".conflict-{child.name.replace('/', '-')[:64]}-{day}"
     for number in range(1, 1000):
@@ -77,7 +79,7 @@ async def _free_name(children: Children, child: Translator, at: Loc) -> Loc:
 
 
 async def settle_name(children: Children, loc: Loc) -> Kept:
-    """Leave one file at a name. To be used in the graph's tasks."""
+    """Leave only one file under a name. Must run in the graph's tasks."""
     hashed = await hashed_child(children, loc.parent, loc.name)
     if hashed is None:
         return {}

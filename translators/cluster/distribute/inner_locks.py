@@ -1,7 +1,7 @@
-"""The inner locks of callers, such as those of a mirror above. Each is given back on the child where it was taken.
+"""Track the inode locks of callers, such as a mirror above, to release each on the child that granted it.
 
-A lock does not move with its file. One that stayed at the old place would stop the rebalance for good: a brick of
-GlusterFS does not remove a file that is locked.
+A lock does not migrate with its file. One left on the old child would block the rebalance forever, as a GlusterFS brick
+does not remove a locked file.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from volgraph.graph.lazy_attrs import define, field
 from .copies import ABSENT
 
 Owner: TypeAlias = tuple[str, bytes, str, Gfid]
-"""Client, lock owner, domain and object."""
+"""Client, lock owner, domain and gfid."""
 Taken: TypeAlias = tuple[Translator, int, int]
 """The child, and the start and the length of the range."""
 
@@ -26,7 +26,7 @@ class InnerLocks:
     async def take(
         self, child: Translator, call: Call, domain: str, at: Loc, command: LockCommand, flock: Flock
     ) -> Acknowledged:
-        """It is noted before it is granted: a caller may withdraw the request by an unlock."""
+        """Take a lock on `child`. It is recorded before it is granted, as an unlock may cancel a pending request."""
         owner, taken = (call.client, call.lk_owner, domain, at.gfid), (child, flock.start, flock.length)
         self._taken.setdefault(owner, []).append(taken)
         try:
@@ -38,7 +38,7 @@ class InnerLocks:
             raise
 
     async def give_back(self, call: Call, domain: str, at: Loc, command: LockCommand, flock: Flock) -> bool:
-        """False: this owner has taken no such lock here."""
+        """Release locks on the children that granted them. Return False if none is recorded for this owner."""
         owner = call.client, call.lk_owner, domain, at.gfid
         held = self._taken.get(owner, [])
         covered = [each for each in held if _covers(flock, *each[1:])]
@@ -48,7 +48,7 @@ class InnerLocks:
             try:
                 await child.inodelk(call, domain, at, command, flock)
             except OSError as error:
-                errors += [] if error.errno in ABSENT else [error]  # else the lock has gone with the file
+                errors += [] if error.errno in ABSENT else [error]  # if absent, the lock went with the file
         if errors:
             raise errors[0]
         return bool(held)
@@ -64,5 +64,5 @@ class InnerLocks:
 
 
 def _covers(unlock: Flock, start: int, length: int) -> bool:
-    """A length of 0 means to the end."""
+    """Return whether `unlock` covers the range. A length of 0 means to the end of the file."""
     return unlock.start <= start and (not unlock.length or 0 < length <= unlock.start + unlock.length - start)

@@ -1,7 +1,7 @@
-"""The layout of a directory: which child gets the files whose names have which hashes.
+"""Directory layouts, which assign a range of name hashes to each child.
 
-Each child bears its own range on its copy of the directory, as GlusterFS writes it. So a layout is complete only if all
-children have answered.
+Each child stores its own range on its copy of the directory, in GlusterFS's format. So the whole layout is known only
+if all children have replied.
 """
 
 from __future__ import annotations
@@ -13,21 +13,24 @@ from volgraph.graph import Translator
 from volgraph.graph.lazy_attrs import frozen
 
 LAYOUT_KEY = "trusted.glusterfs.dht"
-"""The extended attribute with the range of a child."""
+"""The xattr that holds a child's range."""
 
 HASHES = 1 << 32
 _RECORD = struct.Struct(">4I")
 _BY_NAME = 0
-"""The only type of hash."""
+"""The only hash type."""
 
 MADE, REPAIRED = 0, 1
-"""The number of a range. Clients of GlusterFS trust a missing name only in a directory that a rebalance has given
-the number of the volume. So a client that writes a layout must not use that one."""
+"""The values that this translator writes to `Range.number`.
+
+GlusterFS clients trust a negative lookup only in a directory to which a rebalance has given the volume's own number. So
+a client that writes a layout must not use that number.
+"""
 
 
 @frozen
 class Range:
-    """The hashes from `first` to `last`."""
+    """The hashes from `first` to `last`, inclusive."""
 
     first: int
     last: int
@@ -38,7 +41,7 @@ class Range:
 
     @classmethod
     def unpack(cls, packed: object) -> Range | None:
-        """None: no range, or nothing that can be read. A child that gets no files has the range from 0 to 0."""
+        """Parse a range. Return None if it is absent, invalid, or 0 to 0, as on a child that gets no files."""
         if not isinstance(packed, bytes) or len(packed) != _RECORD.size:
             return None
         number, kind, first, last = _RECORD.unpack(packed)
@@ -46,14 +49,14 @@ class Range:
 
 
 NO_RANGE = Range(0, 0)
-"""For a child that is to get no files."""
+"""The range of a child that gets no files."""
 
 Layout = Mapping[Translator, Range]
 """The range of each child that has one."""
 
 
 def child_for(layout: Layout, name_hash: int) -> Translator | None:
-    """None: no child is known to have this hash."""
+    """Return the child whose range contains the hash, or None if none is known."""
     for child, part in layout.items():
         if part.first <= name_hash <= part.last:
             return child
@@ -61,7 +64,7 @@ def child_for(layout: Layout, name_hash: int) -> Translator | None:
 
 
 def is_complete(layout: Layout) -> bool:
-    """Does each hash belong to exactly one child?"""
+    """Return whether every hash belongs to exactly one child."""
     expected = 0
     for part in sorted(layout.values(), key=lambda part: part.first):
         if part.first != expected:
@@ -71,9 +74,11 @@ def is_complete(layout: Layout) -> bool:
 
 
 def new_layout(sizes: Mapping[Translator, int], turn: int, number: int = MADE) -> dict[Translator, Range]:
-    """Ranges in proportion to the sizes of the children; the last one takes what is left over. `turn` says which child
-    has the first range: it differs from directory to directory, so that no child gets all files that are called
-    `index.html`."""
+    """Return ranges in proportion to the children's sizes. The last child gets the remainder.
+
+    `turn` selects the child with the first range. It varies between directories, so that no child gets all files named
+    `index.html`.
+    """
     children, whole = list(sizes), sum(sizes.values())
     layout: dict[Translator, Range] = {}
     first = 0

@@ -1,11 +1,11 @@
-"""Link files, and files on the move: what the mode of an object and its `linkto` say together.
+"""How the mode and the `linkto` xattr encode link files and migrating files.
 
-A file that is not on the child where its name is hashed to has a link file there: empty, with the same gfid, and with
-the name of the child that has the file. While GlusterFS moves a file to another child, the two change places:
+A file that is not on its hashed child has a link file there: an empty file with the same gfid, and the name of the
+child that has the data. When GlusterFS migrates a file, the file and a link file swap roles:
 
     mode                        linkto      the file is
-    01000                       a child     there
-    any, with 03000 in it       a child     here, and being copied there: changes must reach both
+    01000                       a child     on that child
+    any that includes 03000     a child     here, and migrating there: changes must reach both
     any other                               here
 """
 
@@ -16,20 +16,20 @@ import stat as mode_bits
 from volgraph.graph import Iatt, Xdata
 
 LINKTO_KEY = "trusted.glusterfs.dht.linkto"
-"""The extended attribute with the name of the other child, and a NUL."""
+"""The xattr that holds the name of the other child, NUL-terminated."""
 
 LINK_MODE = mode_bits.S_ISVTX
 COPIED_MODE = mode_bits.S_ISGID | mode_bits.S_ISVTX
 
 
 def linkto_of(xdata: Xdata | None) -> str:
-    """The name of the other child, or ""."""
+    """Return the name of the other child, or ""."""
     value = None if xdata is None else xdata.get(LINKTO_KEY)
     return value.rstrip(b"\0").decode(errors="replace") if isinstance(value, bytes) else ""
 
 
 def looks_like_a_link(iatt: Iatt) -> bool:
-    """Can this be a link file? A file of a user may have the same mode: then it has no `linkto`."""
+    """Return whether the mode is that of a link file. A user's file may have the same mode, but has no `linkto`."""
     return iatt.is_file and mode_bits.S_IMODE(iatt.mode) == LINK_MODE
 
 
@@ -38,10 +38,10 @@ def is_link(iatt: Iatt, xdata: Xdata | None) -> bool:
 
 
 def looks_copied(iatt: Iatt) -> bool:
-    """Can this be a file that is being copied to another child?"""
+    """Return whether the mode is that of a migrating file."""
     return iatt.is_file and iatt.mode & COPIED_MODE == COPIED_MODE
 
 
 def without_copied_mode(iatt: Iatt) -> Iatt:
-    """The attributes that callers see of a file that is being copied."""
+    """Return the attributes of a migrating file as callers see them."""
     return iatt.replaced(mode=iatt.mode & ~COPIED_MODE)

@@ -1,4 +1,4 @@
-"""Making and removing link files (see link_files.py)."""
+"""Create and remove link files."""
 
 from __future__ import annotations
 
@@ -21,28 +21,30 @@ ATTEMPTS_MAX = 4
 async def with_link(
     children: Children, at: Translator, loc: Loc, file: Iatt, place: Translator, make: Callable[[], Awaitable[R]]
 ) -> R:
-    """Make a free name on `place`, which has the file, and let a link file on child `at` lead there.
+    """Run `make`, which creates a new name on `place`, and create a link file to it on child `at`.
 
-    The link file comes first: without it some clients of GlusterFS do not find the file. But they remove one that
-    leads nowhere, if they look the name up just then. So it is made again if it is gone."""
+    The link file is created first, as some GlusterFS clients cannot find the file without it. But those clients remove
+    a dangling link file if they look the name up at that moment, so it is recreated if it is gone afterwards.
+    """
     await make_link(children, at, loc, file, place)
     try:
         made = await make()
     except OSError as error:
-        if error.errno != errno.ENOTCONN:  # else the name may have been made all the same
+        if error.errno != errno.ENOTCONN:  # after ENOTCONN the name may exist anyway
             with suppress(OSError):
                 await remove_link(children, at, loc, file.gfid)
         raise
-    with suppress(OSError):  # the file is found without it
+    with suppress(OSError):  # the file can be found without it
         if await _object_at(children, at, loc) is None:
             await make_link(children, at, loc, file, place)
     return made
 
 
 async def make_link(children: Children, at: Translator, loc: Loc, file: Iatt, place: Translator) -> None:
-    """Let the name on child `at` lead to `place`, which has the file. A link file that led elsewhere is replaced.
+    """Create a link file on child `at` that points to `place`, replacing one that points elsewhere.
 
-    EEXIST: something else has the name."""
+    Raise EEXIST if another object has the name.
+    """
     loc = Loc(parent=loc.parent, name=loc.name)
     linkto = f"{place.name}\0".encode()
     making = children.own_call({"gfid-req": file.gfid, LINKTO_KEY: linkto, "glusterfs-internal-fop": "yes"})
@@ -61,7 +63,8 @@ async def make_link(children: Children, at: Translator, loc: Loc, file: Iatt, pl
                 return
             await at.unlink(children.own_call(), loc)
         elif await _object_at(children, at, Loc(file.gfid)) is not None:
-            # The file has several names, and a link file here already: volgraph's bricks take a gfid only once.
+            # The file has several names, and already has a link file here. volgraph's bricks allow only one inode per
+            # gfid, so add a hard link.
             await at.setxattr(children.own_call(), Loc(file.gfid), {LINKTO_KEY: linkto})
             await at.link(children.own_call(), Loc(file.gfid), loc)
             return
@@ -70,7 +73,7 @@ async def make_link(children: Children, at: Translator, loc: Loc, file: Iatt, pl
 
 
 async def remove_link(children: Children, at: Translator, loc: Loc, gfid: Gfid | None = None) -> bool:
-    """Remove a link file, and nothing else. False: the child has none of that name, or one of another file."""
+    """Remove a link file, but never anything else. Return False if there is none, or it has another gfid."""
     stands = await _object_at(children, at, loc)
     if stands is None or not is_link(stands.iatt, stands.xdata) or gfid not in (None, stands.iatt.gfid):
         return False

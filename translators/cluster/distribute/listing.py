@@ -1,8 +1,8 @@
-"""Listings: the names that one child has, then those of the next one. Link files and doubles are left out.
+"""Directory listings: the entries of one child after the other, without link files and duplicates.
 
-Files may move from one child to another while a directory is listed. So a name that was met only as a link file is
-looked up at the end. A child that is away may have more names. Then the listing ends with ENOTCONN: a program that
-takes it for the whole would delete those files in its copy.
+Files may migrate while a directory is listed, so a name that was seen only as a link file is looked up at the end. An
+offline child may have more entries. The listing then ends with ENOTCONN, as an application that took it for complete
+would delete those files from its own copy.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from .layouts import Layout, child_for
 from .link_files import linkto_of, looks_copied, looks_like_a_link, without_copied_mode
 
 ENTRY_BYTES = 24
-"""What an entry takes of the size that the caller allows, besides its name."""
+"""The bytes that an entry takes from the caller's size limit, in addition to its name."""
 PAGE_BYTES = 64 << 20
-"""What a caller asks for that wants all names: room for over a million."""
+"""The page size for a caller that wants all entries: enough for over a million."""
 LOOKUPS_AT_ONCE = 256
 
 
 async def _names(child: Translator, call: Call, fd: Fd, size: int, offset: int) -> Entries:
-    """The next names of one child. A large page is asked for in parts, as a brick takes them."""
+    """Return the next entries of one child. A large page is fetched in parts of a size that a brick accepts."""
     reply = await _part(child, call, fd, min(size, LISTING_BYTES), offset)
     entries = list(reply.entries)
     while reply.entries and not reply.end and reply.entries[-1].offset != offset:
         size, offset = size - _bytes_of(reply.entries), reply.entries[-1].offset
-        if size < LISTING_BYTES or not fd.slots:  # without slots it is closed
+        if size < LISTING_BYTES or not fd.slots:  # an fd without slots has been closed
             break
         try:
             reply = await _part(child, call, fd, LISTING_BYTES, offset)
-        except OSError:  # the next page tells it
+        except OSError:  # the request for the next page reports it
             break
         entries += reply.entries
     return Entries(entries, reply.end or not reply.entries)
@@ -48,8 +48,10 @@ def _bytes_of(entries: Sequence[Entry]) -> int:
 
 
 async def _part(child: Translator, call: Call, fd: Fd, size: int, offset: int) -> Entries:
-    """With attributes, which tell the link files, if the child has them. A brick of GlusterFS answers EINVAL for the
-    directories in which it lists what copies have missed: these have names alone."""
+    """Read one part of a listing, if possible with attributes, which identify the link files.
+
+    A GlusterFS brick returns EINVAL for readdirp on its heal index directories, which have only names.
+    """
     try:
         return await child.readdirp(asking(call, OF_FILES), fd, size, offset)
     except OSError as error:
@@ -59,8 +61,10 @@ async def _part(child: Translator, call: Call, fd: Fd, size: int, offset: int) -
 
 
 async def _doubles(coming: Collection[ReplyFuture[Entries]]) -> set[bytes] | None:
-    """The names that several children have. Only for these does it matter where they are hashed to, and hashing takes a
-    tenth of the time of a listing. None unless each child has told all its names."""
+    """Return the names that several children have, or None unless every child has returned its whole listing.
+
+    Only these names need to be hashed, and hashing takes a tenth of the time of a listing.
+    """
     met, doubles = set[bytes](), set[bytes]()
     for answer in coming:
         try:
@@ -76,34 +80,34 @@ async def _doubles(coming: Collection[ReplyFuture[Entries]]) -> set[bytes] | Non
 
 
 class Listing:
-    """One open directory. The offset behind an entry is its number, as each child has offsets of its own."""
+    """The state of one open directory. Offsets are entry sequence numbers, as each child has its own offsets."""
 
     def __init__(self, children: Children, on: Sequence[Translator], lacking: Collection[Translator]) -> None:
         self.children = children
         self.on = on
         """The children on which the directory is open."""
         self.lacking = lacking
-        """The children that are sure not to have the directory."""
+        """The children that certainly lack the directory."""
         self._begin()
 
     def _begin(self) -> None:
         self._shown: dict[bytes, int] = {}
-        """The number of each name that was listed."""
+        """The sequence number of each name that was returned."""
         self._behind: list[tuple[int, int]] = [(0, 0)]
-        """By number: the child, and its own offset, from which the listing goes on."""
+        """For each sequence number, the index of the child and the child's offset at which the listing resumes."""
         self._links: dict[bytes, Gfid] = {}
         self._elsewhere: dict[bytes, Entry] = {}
-        """Files that are not where their names are hashed to."""
+        """Files that are not on their hashed child."""
         self._late: list[Entry] | None = None
-        """What was found behind link files only. None until all children have listed their names."""
+        """The entries that are returned last (see `_rest`). None until all children have been listed."""
 
     async def page(self, call: Call, fd: Fd, size: int, offset: int, *, plus: bool) -> Entries:
-        """The next names. An offset that this listing has not told is its end.
+        """Return the next entries. An offset that this listing never returned is treated as its end.
 
-        A pass begins with a question to all children at once, each for a whole page. If their names have room in one
-        page, that is all. Otherwise a page has the names of one child. If the next one were asked for the rest of the
-        page, there might be no room for any name. A brick of GlusterFS then answers none, and that looks like the end
-        of its names.
+        A pass starts by requesting a whole page from every child concurrently. If all their entries fit in one page,
+        that is the listing. Otherwise each page has the entries of one child. If the next child were asked to fill the
+        rest of a page, there might be no space for even one entry. A GlusterFS brick then returns none, which looks
+        like the end of its listing.
         """
         coming: dict[int, ReplyFuture[Entries]] = {}
         if offset == 0:
@@ -124,7 +128,7 @@ class Listing:
             try:
                 reply = await (_names(self.on[child], call, fd, size, behind) if answer is None else answer)
             except OSError:
-                if entries:  # whoever asks for the next page is told
+                if entries:  # the request for the next page gets the error
                     return Entries(entries)
                 raise
             room -= _bytes_of(reply.entries)
@@ -153,7 +157,7 @@ class Listing:
         return await self._rest(call, fd, size, entries, plus=plus, is_first=not offset)
 
     def _go_back(self, offset: int) -> None:
-        """Forget what was listed behind an offset: the caller lists it again."""
+        """Forget the entries after `offset`, as the caller is listing them again."""
         if offset < len(self._behind) - 1:
             del self._behind[offset + 1 :]
             self._shown = {name: number for name, number in self._shown.items() if number <= offset}
@@ -183,8 +187,11 @@ class Listing:
         return hashed is not child and hashed in self.on
 
     async def _rest(self, call: Call, fd: Fd, size: int, page: list[Entry], *, plus: bool, is_first: bool) -> Entries:
-        """Fill a page with the files that are not where their names are hashed to, and with those that moved while they
-        were listed. Then the listing ends. `is_first`: all were met for this page, so their attributes are not old."""
+        """Return the last entries: files that are not on their hashed child, and files that migrated while listing.
+
+        They are appended to `page`. `is_first` means that all were seen during this call, so their attributes are
+        current.
+        """
         if self._late is None:
             for name in [name for name, gfid in self._links.items() if self._is_another(name, gfid)]:
                 del self._elsewhere[name]
@@ -209,13 +216,15 @@ class Listing:
         return Entries(page + entries, end=not missing and len(entries) == len(left))
 
     def _is_another(self, name: bytes, gfid: Gfid) -> bool:
-        """Does the link file of a name lead to another file than the one that was met? A rename that was broken off
-        leaves both."""
+        """Return whether the link file for `name` has another gfid than the file that was seen under that name.
+
+        An interrupted rename leaves both.
+        """
         met = self._elsewhere.get(name)
         return met is not None and met.gfid != gfid
 
     async def _as_of_now(self, call: Call, fd: Fd, entries: list[Entry]) -> None:
-        """Give these entries their attributes. What was told for an earlier page may be old."""
+        """Fetch current attributes for these entries. Those received for an earlier page may be stale."""
         for first in range(0, len(entries), LOOKUPS_AT_ONCE):
             some = entries[first : first + LOOKUPS_AT_ONCE]
             asked = [self.children.tasks.start(self._found(call, fd, entry.name, entry.gfid)) for entry in some]
@@ -225,7 +234,7 @@ class Listing:
                     entry.iatt, entry.xdata = now.iatt, now.xdata
 
     async def _found(self, call: Call, fd: Fd, name: bytes, gfid: Gfid | None) -> Entry | None:
-        """None: no file has the name. If the file is away, its name is known."""
+        """Look up one name. Return None if it is gone, and an entry without attributes if the file is offline."""
         try:
             found = await find(self.children, call, Loc(parent=fd.gfid, name=name))
         except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Locks around changes that take several steps: the same, on the same children, as GlusterFS's clients take them."""
+"""Locks for multi-step operations: the same locks, on the same children, as GlusterFS clients take."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ from volgraph.graph.lazy_attrs import frozen
 from .children import Children
 
 LAYOUT_DOMAIN = "dht.layout.heal"
-"""Locks of a directory: whoever writes its layout has it alone, whoever changes directories in it shares it."""
+"""The domain of directory locks: exclusive to write the layout, shared to change entries in the directory."""
 NAME_DOMAIN = "dht.entry.sync"
 FILE_DOMAIN = "dht.file.migrate"
-"""Whoever has this lock of a file keeps it from being moved to another child."""
+"""The domain of file locks. Holding one keeps the file from migrating."""
 
 holds_locks: ContextVar[bool] = ContextVar("holds_locks", default=False)
-"""Whether this task has locks. Then what it calls must not wait for any: it may be one of these."""
+"""Whether the current task holds locks. If so, its callees must not wait for a lock: it may be one of them."""
 
 UNLOCKS_MAX = 3
-"""How often a child is asked to take a lock back. Otherwise all clients would wait for it until this one ends."""
+"""Maximum attempts to unlock. A leaked lock would block all other clients until this one exits."""
 GONE = frozenset((errno.ENOTCONN, errno.EINVAL))
-"""The child has forgotten the lock, as the connection was lost, or it has taken the lock back already."""
+"""Errors that mean the lock is already gone: the connection was lost, or the child has released it."""
 
 
 @frozen
 class Lock:
-    """A lock on one child, of an object or of one name in a directory."""
+    """A lock on one child, on an object or on one name in a directory."""
 
     child: Translator
     domain: str
@@ -49,7 +49,7 @@ class Lock:
     type: LockType = LockType.WRITE
 
     async def take(self, call: Call, wait: bool) -> None:
-        """EAGAIN: another client has it."""
+        """Acquire the lock. Unless `wait` is true, raise EAGAIN if another client holds it."""
         if self.name is not None:
             how = EntryLockCommand.LOCK if wait else EntryLockCommand.TRY
             await self.child.entrylk(call, self.domain, Loc(self.gfid), self.name, how, self.type)
@@ -66,7 +66,7 @@ class Lock:
 
 
 def name_locks(child: Translator, directory: Gfid, name: bytes) -> tuple[Lock, Lock]:
-    """For a change of a directory's name. `child` is the one to which the name is hashed."""
+    """Return the locks for changing the entry `name` in `directory`. `child` is the hashed child of the name."""
     return (
         Lock(child, LAYOUT_DOMAIN, directory, type=LockType.READ),
         Lock(child, NAME_DOMAIN, directory, name),
@@ -83,14 +83,15 @@ def file_lock(child: Translator, gfid: Gfid) -> Lock:
 
 @asynccontextmanager
 async def locked(children: Children, *locks: Lock, wait: bool = True) -> AsyncIterator[None]:
-    """Hold all of these. To be used in the graph's tasks: a cancelled caller would leave locks.
+    """Hold all these locks. Must run in the graph's tasks, as a cancelled caller would leak them.
 
-    All are asked for at once, and none is waited for. If another client has one, all are given back, and that one comes
-    first: only it is waited for. So two clients never wait for each other, whatever the order in which the other one
-    takes them. EAGAIN, unless the caller waits: another client has one of them.
+    All locks are tried concurrently, without blocking. If another client holds one, all are released, and the next
+    attempt waits for that one alone before it tries the rest. So two clients never deadlock, in whatever order the
+    other one locks. Unless `wait` is true, EAGAIN is raised instead of waiting.
 
-    The context ends only when the locks are gone. A caller that went on earlier could stop its event loop, by computing
-    or by waiting for another program, before the unlocks have left. That program would then wait for the locks.
+    The context exits only once the locks are released. A caller that continued earlier could block its event loop, by
+    computing or by waiting for another process, before the unlocks are sent. That process would then wait for the
+    locks.
     """
     call, order, held = children.own_call(), list(dict.fromkeys(locks)), list[Lock]()
     first = order[0] if wait and len(order) == 1 else None
@@ -112,14 +113,14 @@ async def locked(children: Children, *locks: Lock, wait: bool = True) -> AsyncIt
 
 
 async def _take_at_once(children: Children, call: Call, locks: list[Lock], held: list[Lock]) -> Lock | None:
-    """Take the locks that are free, and add them to `held`. Returns the first one that another client has, or None."""
+    """Take the free locks and add them to `held`. Return the first lock that another client holds, or None."""
     refused: list[tuple[Lock, Exception]] = []
     asked = [children.tasks.start(lock.take(call, wait=False)) for lock in locks]
     for lock, answer in zip(locks, asked, strict=True):
         try:
             await answer
             held.append(lock)
-        except Exception as error:  # also a bug: the other locks must be in `held` before it is raised
+        except Exception as error:  # even for a bug, the other locks must be in `held` before it is raised
             refused.append((lock, error))
     for _, why in refused:
         if not isinstance(why, OSError) or why.errno != errno.EAGAIN:

@@ -1,5 +1,7 @@
-"""Making the copies of a directory whole again: one is missing or old because its child was away, or the layout has a
-gap. Whoever looks the directory up does it, as with GlusterFS."""
+"""Heal a directory: a copy is missing or stale because its child was offline, or the layout has a gap.
+
+As in GlusterFS, the client that looks up the directory does this.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +17,16 @@ from .locking import layout_lock, locked, name_locks
 from .name_hash import hash_of
 
 ON_ALL_COPIES = ("user.", "security.", "system.posix_acl_")
-"""The extended attributes that are copied."""
+"""Prefixes of the xattrs that are kept equal on all copies."""
 QUOTA_LIMITS = ("trusted.glusterfs.quota.limit-set", "trusted.glusterfs.quota.limit-objects")
-"""A new copy of a directory gets these, too. Without them its brick would let every client write beyond the limit."""
+"""A new copy of a directory also gets these. Without them its brick would let every client exceed the quota."""
 
 
 async def mend(children: Children, loc: Loc, copies: Copies, *, wait: bool) -> None:
-    """To be run in the graph's tasks, as it takes locks. EAGAIN, unless the caller waits: somebody has one of them."""
+    """Heal a directory. This takes locks, so it must run in the graph's tasks.
+
+    Unless `wait` is true, raise EAGAIN if another client holds one of the locks.
+    """
     if copies.missing:
         await finish_rename(children, loc, copies, wait=wait)
         await _make_missing(children, loc, copies, wait)
@@ -40,12 +45,12 @@ async def mend(children: Children, loc: Loc, copies: Copies, *, wait: bool) -> N
 
 
 def _place(loc: Loc) -> Loc:
-    """The name alone, whatever object was expected there."""
+    """Return `loc` without its expected gfid."""
     return Loc(parent=loc.parent, name=loc.name)
 
 
 def _hashed(children: Children, loc: Loc) -> Translator | None:
-    """The child to which a name is hashed, if its directory was looked up before."""
+    """Return the hashed child of a name, or None if the layout of its parent is not cached."""
     above = children.known.known(loc.parent)
     if above is None or above.layout is None:
         return None
@@ -53,7 +58,7 @@ def _hashed(children: Children, loc: Loc) -> Translator | None:
 
 
 async def _make_missing(children: Children, loc: Loc, copies: Copies, wait: bool) -> None:
-    """Make a directory where it is missing, unless another client is just removing it. Its name must be known."""
+    """Create a directory where it is missing, unless another client is removing it. Its name must be known."""
     gfid, known = copies.gfid, children.known[copies.gfid]
     place = _place(loc) if loc.named else Loc(parent=known.parent or NULL_GFID, name=known.name)
     hashed = _hashed(children, place)
@@ -68,18 +73,18 @@ async def _make_missing(children: Children, loc: Loc, copies: Copies, wait: bool
         limits = await _quota_limits(children, source, gfid)
         for child in now.missing:
             if await gfid_at(children, child, Loc(gfid)) == gfid:
-                continue  # it has another name there: GlusterFS's bricks would make a second one, which hides the files
+                continue  # it has another name there; a GlusterFS brick would create a second one, hiding the files
             await child.mkdir(children.own_call({"gfid-req": gfid}), place, right.mode & 0o7777, 0)
             await _give_rights(children, child, right)
             await child.setxattr(children.own_call(), Loc(gfid), {**xattrs, LAYOUT_KEY: NO_RANGE.pack()})
             for key, limit in limits.items():
                 await child.setxattr(children.own_call(), Loc(gfid), {key: limit})
-        if now.everyone_answered and not now.are_marked:  # the copy that counted was the missing one
+        if now.everyone_answered and not now.are_marked:  # the missing copy was the MDS copy
             await source.setxattr(children.own_call(), Loc(gfid), {MDS_KEY: NO_CHANGE_MISSED})
 
 
 async def _give_rights(children: Children, child: Translator, right: Iatt) -> None:
-    """The times, too: a copy that was just made, or made meanwhile, would tell a time at which nothing has changed."""
+    """Set a copy's mode, owner and times. Without the times, a new copy would show a change that never happened."""
     new = NewAttributes(right.mode & 0o7777, right.uid, right.gid, None, right.atime_ns, right.mtime_ns)
     await child.setattr(children.own_call(), Loc(right.gfid), new)
 
@@ -90,7 +95,7 @@ async def _xattrs(children: Children, child: Translator, gfid: Gfid) -> Mapping[
 
 
 async def _quota_limits(children: Children, child: Translator, gfid: Gfid) -> Mapping[str, bytes]:
-    """A brick tells them only if it is asked for them by name."""
+    """Return a directory's quota limits. A brick reports them only if they are requested by name."""
     told = (await child.lookup(children.own_call(dict.fromkeys(QUOTA_LIMITS, 0)), Loc(gfid))).xdata or {}
     return {key: bytes(told[key]) for key in QUOTA_LIMITS if key in told}
 
@@ -110,7 +115,7 @@ async def _copy_xattrs(children: Children, copies: Copies, source: Translator) -
 
 
 async def count_missed(children: Children, counts: Translator, directory: Gfid, change: int) -> None:
-    """Add to the number that tells whether all copies have the same extended attributes."""
+    """Add `change` to the `MDS_KEY` counter, which is zero if all copies have the same xattrs."""
     added = {MDS_KEY: (change % (1 << 32)).to_bytes(4, "big")}
     await counts.xattrop(children.own_call(), Loc(directory), XattropKind.ADD_ARRAY, added)
 
@@ -118,7 +123,7 @@ async def count_missed(children: Children, counts: Translator, directory: Gfid, 
 async def settle_layout(
     children: Children, directory: Gfid, number: int, counts: Translator, *, wait: bool = True
 ) -> None:
-    """Give a directory a layout, unless it has one. A child that is away gets no range."""
+    """Write a new layout for a directory, unless it has a complete one. An offline child gets no range."""
     async with locked(children, layout_lock(counts, directory), wait=wait):
         copies = await ask_for_copies(children, children.own_call(), Loc(directory), {})
         layout = copies.layout

@@ -1,5 +1,4 @@
-"""rename. A file stays on its child, whatever its new name; a link file leads there from where that name is hashed
-to."""
+"""Rename. A file stays on its child whatever its new name, and the new hashed child gets a link file to it."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ from .names import ATTEMPTS_MAX, child_for_new, remove_links, remove_name
 
 
 class _Changed(Exception):
-    """Another client has changed one of the names before they were locked."""
+    """Another client changed one of the names before they were locked."""
 
 
 async def rename(children: Children, call: Call, old: Loc, new: Loc) -> Renamed:
@@ -36,18 +35,18 @@ async def rename(children: Children, call: Call, old: Loc, new: Loc) -> Renamed:
 async def _rename(children: Children, call: Call, old: Loc, new: Loc) -> Renamed:
     plain = call.with_xdata(None)
     for loc in (old, new):
-        await layout_of(children, loc.parent)  # ENOTDIR comes before what is wrong with the names
+        await layout_of(children, loc.parent)  # ENOTDIR takes precedence over errors about the names
     known, is_free = children.known.known(old.gfid), children.was_free(new)
     if known is not None and known.place is not None and is_free:
         try:
             return await _rename_file(children, call, old, new, known.place, old.gfid, None)
         except OSError as error:
-            if error.errno not in ABSENT:  # otherwise the file may have left that child, and is looked for
+            if error.errno not in ABSENT:  # if absent, the file may have migrated: look it up
                 raise
     found, stands = await _find_both(children, plain, old, new)
     if stands is not None:
-        if stands.gfid == found.gfid:  # two names of one file, or one name twice
-            if (await find(children, plain, old)).gfid != found.gfid:  # ENOENT: another client has just moved it
+        if stands.gfid == found.gfid:  # two links to one file, or the same name twice
+            if (await find(children, plain, old)).gfid != found.gfid:  # ENOENT: another client has just renamed it
                 raise _Changed
             return await _unchanged(children, call, found, old, new)
         if found.place is None and stands.place is not None:
@@ -62,7 +61,7 @@ async def _rename(children: Children, call: Call, old: Loc, new: Loc) -> Renamed
 async def _find_both(
     children: Children, call: Call, old: Loc, new: Loc, *, everywhere: bool = False
 ) -> tuple[Found, Found | None]:
-    """At the same time. ESTALE: one is not what the caller expects."""
+    """Look up both names concurrently. Raise ESTALE if one has another gfid than the caller expects."""
     coming = children.tasks.start(find_or_none(children, call, new))
     found, stands = await find(children, call, old, everywhere=everywhere), await coming
     found.require_expected(old)
@@ -83,10 +82,11 @@ async def _unchanged(children: Children, call: Call, found: Found, old: Loc, new
 async def _rename_file(
     children: Children, call: Call, old: Loc, new: Loc, place: Translator, gfid: Gfid, stands: Found | None
 ) -> Renamed:
-    """`place`: the child that has the file, as far as is known.
+    """Rename a file that was last seen on `place`.
 
-    At each moment the file can be found by one of its names, and the new name leads to the old file or to this one: so
-    whenever this client dies, nothing is lost."""
+    At every moment the file is reachable under one of its names, and the new name refers to either the replaced file or
+    this one. So nothing is lost, whenever this client crashes.
+    """
     before, after = await child_for_new(children, old), await child_for_new(children, new)
     locks = [file_lock(place, gfid)]
     if stands is not None and stands.place is not None:
@@ -129,8 +129,11 @@ async def _replace_beside_link(
     after: Translator,
     replaced: Translator,
 ) -> Renamed:
-    """The new name is hashed to another child than the one that has the file, and leads to a file already. Each child
-    that has a part in that gets a link file under the old name, whose rename then replaces it in one step."""
+    """Rename over an existing file when the hashed child of the new name is not the child that has the source.
+
+    Each other child involved gets a link file under the old name. Renaming that link file then replaces the child's
+    entry atomically.
+    """
     own, at_old, at_new = by_system(call), _place(old), _place(new)
     switched = [child for child in dict.fromkeys((replaced, after)) if child is not place]
     try:
@@ -148,7 +151,7 @@ async def _replace_beside_link(
         raise
     for child in switched:
         if child is not replaced:
-            with suppress(OSError):  # the file is found all the same
+            with suppress(OSError):  # the file can still be found
                 await child.rename(own, at_old, at_new)
     return renamed
 
@@ -156,14 +159,17 @@ async def _replace_beside_link(
 async def _replace_elsewhere(
     children: Children, call: Call, old: Loc, new: Loc, found: Found, place: Translator, replaced: Translator
 ) -> Renamed:
-    """No step can change two children. So the file has both names for a moment: with neither, nobody would find it. A
-    client that dies just then leaves both, which cannot be told from a hard link that somebody wanted."""
+    """Replace a file that is on another child than the source.
+
+    No single step can change two children. So the file briefly has both names, as with neither it could not be found. A
+    crash at that point leaves both, which is indistinguishable from an intentional hard link.
+    """
     own, at_old, at_new = by_system(call), _place(old), _place(new)
     await _link_over(children, own, place, found, at_new)
     try:
-        there = await replaced.rename(call.with_xdata(None), old, new)  # finds out whether the caller may
+        there = await replaced.rename(call.with_xdata(None), old, new)  # checks the caller's permission
     except OSError as error:
-        if error.errno != errno.ENOTCONN:  # else it may have happened, and the new name must lead to a file
+        if error.errno != errno.ENOTCONN:  # after ENOTCONN it may have happened, and the new name must lead to a file
             await place.unlink(own, at_new)
         raise
     here = await place.unlink(own, at_old)
@@ -171,12 +177,12 @@ async def _replace_elsewhere(
 
 
 def _place(loc: Loc) -> Loc:
-    """The name alone, whatever object was expected there."""
+    """Return `loc` without its expected gfid."""
     return Loc(parent=loc.parent, name=loc.name)
 
 
 async def _link_over(children: Children, own: Call, place: Translator, found: Found, new: Loc) -> None:
-    """Give the file its new name beside the old one. A link file that leads nowhere may be in the way."""
+    """Hard-link the file under its new name, removing a dangling link file that is in the way."""
     try:
         await place.link(own, Loc(found.gfid), new)
     except FileExistsError:
@@ -191,10 +197,11 @@ async def _link_over(children: Children, own: Call, place: Translator, found: Fo
 async def _rename_directory(
     children: Children, call: Call, old: Loc, new: Loc, found: Found, stands: Found | None
 ) -> Renamed:
-    """On all children or on none: a child that is away would have the directory at its old place.
+    """Rename a directory on all children or on none. An offline child would keep it at the old path.
 
-    An empty directory at the new name stays on the child to which that name is hashed, until the rename replaces it
-    there in one step. A client that looks it up before then makes its other copies again."""
+    An empty directory at the new name remains on that name's hashed child until the rename replaces it there
+    atomically. A client that looks it up before then recreates its other copies.
+    """
     children.require(children.all, "has the directory, too")
     before, after = await child_for_new(children, old), await child_for_new(children, new)
     links = {} if stands is None else await _links_in_replaced(children, old, new, found, stands)
@@ -212,7 +219,7 @@ async def _rename_directory(
             for child in order:
                 replies.append(await child.rename(call, old, new))
         except OSError:
-            for moved in order[: len(replies) + 1]:  # the last one may have done it all the same
+            for moved in order[: len(replies) + 1]:  # the rename that failed may have been applied anyway
                 with suppress(OSError):
                     if (await moved.lookup(children.own_call(), _place(new))).iatt.gfid == found.gfid:
                         await moved.rename(by_system(call), _place(new), _place(old))
@@ -234,7 +241,7 @@ def _raise_unless_gone(outcomes: Iterable[Outcome[Removed]]) -> None:
 async def _links_in_replaced(
     children: Children, old: Loc, new: Loc, found: Found, stands: Found
 ) -> Mapping[Translator, list[bytes]]:
-    """What `links_in_empty` says of the directory at the new name. EINVAL: it is in the one that is to be moved."""
+    """Return `links_in_empty` for the directory at the new name. Raise EINVAL if it is inside the source directory."""
     try:
         return await links_in_empty(children, stands.gfid)
     except OSError as error:
@@ -246,7 +253,7 @@ async def _links_in_replaced(
 
 
 async def _make_again(children: Children, after: Translator, new: Loc, replaced: Found) -> None:
-    """The empty directory that was to be replaced."""
+    """Recreate the empty directory that the failed rename was to replace."""
     iatt, place = replaced.iatt, _place(new)
     with suppress(FileExistsError):
         making = children.own_call({"gfid-req": iatt.gfid, MDS_KEY: NO_CHANGE_MISSED})

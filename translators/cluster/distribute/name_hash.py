@@ -1,7 +1,7 @@
-"""The hash of a name. It says which child gets a new file, and which child is asked first for an old one.
+"""The name hash, which selects the child that gets a new file and is queried first for an existing one.
 
-It is the Tiny Encryption Algorithm in Davies-Meyer mode: each block of the name is a key, with which the state is
-encrypted. All clients of a volume must agree about it. So it is GlusterFS's own, also where that is odd.
+It is the Tiny Encryption Algorithm (TEA) in Davies-Meyer mode: each block of the name is a key that encrypts the state.
+All clients of a volume must agree on it, so it matches GlusterFS's hash, quirks included.
 """
 
 from __future__ import annotations
@@ -15,22 +15,25 @@ DELTA = 0x9E3779B9
 """TEA's constant."""
 WORD = 0xFFFFFFFF
 BEGINNING = (0x9464A485, 0x542E1A94)
-"""The state before the first block."""
+"""The initial state."""
 BLOCK_BYTES = 16
 ROUNDS, LAST_ROUNDS = 6, 10
 SUMS = [DELTA * (number + 1) & WORD for number in range(LAST_ROUNDS)]
 
 RSYNC_NAMES = r"^\.(.+)\.[^.]+$"
-"""rsync writes `photo.jpg` as `.photo.jpg.Xy12zz`, and renames it at the end. Hashed by its later name, the file is
-on the right child from the start."""
+"""Matches rsync's temporary names.
+
+rsync writes `photo.jpg` as `.photo.jpg.Xy12zz` and then renames it. Hashing the final name puts the file on the right
+child from the start.
+"""
 
 Key = tuple[int, int, int, int]
 _words = struct.Struct("<4I").unpack
 
 
-@lru_cache(maxsize=1024)  # each step of a change asks for it
+@lru_cache(maxsize=1024)  # every step of an operation needs the hash
 def hash_of(name: bytes) -> int:
-    """A number of 32 bits."""
+    """Return the 32-bit hash of a name."""
     state = BEGINNING
     whole = len(name) - len(name) % BLOCK_BYTES
     for start in range(0, whole, BLOCK_BYTES):
@@ -40,7 +43,7 @@ def hash_of(name: bytes) -> int:
 
 
 def hashes_of(names: Sequence[bytes]) -> dict[bytes, int]:
-    """The same of many names, in a tenth of the time: those of the same number of blocks are reckoned side by side."""
+    """Hash many names in a tenth of the time, by packing those with equal block counts into one big integer."""
     by_blocks: dict[int, list[bytes]] = {}
     for name in names:
         by_blocks.setdefault(len(name) // BLOCK_BYTES, []).append(name)
@@ -58,8 +61,10 @@ def hashes_of(names: Sequence[bytes]) -> dict[bytes, int]:
 
 
 def _side_by_side(blocks: Sequence[bytes]) -> Key:
-    """The first words of all blocks in one number, the second ones in another, and so on. Each word has 64 bits there,
-    so that what is added or shifted in one stays out of the others."""
+    """Pack the first words of all blocks into one integer, the second words into another, and so on.
+
+    Each word gets a 64-bit lane, so that additions and shifts do not spill into other lanes.
+    """
     words = struct.unpack(f"<{4 * len(blocks)}I", b"".join(blocks))
     one, two, three, four = (
         int.from_bytes(struct.pack(f"<{len(blocks)}Q", *words[place::4]), "little") for place in range(4)
@@ -68,7 +73,7 @@ def _side_by_side(blocks: Sequence[bytes]) -> Key:
 
 
 def _stirred(state: tuple[int, int], key: Key, rounds: int, lanes: int = 1) -> tuple[int, int]:
-    """Add to the state what TEA makes of it. `lanes`: a 1 at each place where a word stands."""
+    """Add the TEA encryption of the state to the state. `lanes` has a 1 in the lowest bit of each lane."""
     left, right = state
     one, two, three, four = key
     word = WORD * lanes
@@ -80,10 +85,10 @@ def _stirred(state: tuple[int, int], key: Key, rounds: int, lanes: int = 1) -> t
 
 
 def _last_block(rest: bytes, length: int) -> bytes:
-    """The bytes that fill no block, and after them the length of the name in every byte.
+    """Return the final block: the remaining bytes, padded with the length of the name in every byte.
 
-    The bytes behind the last whole word are in reverse order. They are signed, as they are in C on x86: one of 0x80 or
-    more sets all bits above it.
+    The bytes after the last whole word are in reverse order. They are signed, as in C on x86: a byte of 0x80 or more
+    sets all bits above it.
     """
     filler = bytes((length & 0xFF,)) * (BLOCK_BYTES - len(rest))
     whole = len(rest) - len(rest) % 4
@@ -97,7 +102,7 @@ def _last_block(rest: bytes, length: int) -> bytes:
 
 
 def hashed_part(name: bytes, *patterns: re.Pattern[bytes]) -> bytes:
-    """The part of a temporary name that is hashed: what the first pattern that fits has in its brackets."""
+    """Return the part of a name that is hashed: the first group of the first matching pattern, or the whole name."""
     for pattern in patterns:
         if (found := pattern.search(name)) is not None and found.groups() and found[1]:
             return found[1]

@@ -1,4 +1,4 @@
-"""Making and removing names. All of this runs in the graph's tasks, so that no cancelled caller leaves half of it."""
+"""Create and remove directory entries. All of this runs in the graph's tasks, so cancellation cannot interrupt it."""
 
 from __future__ import annotations
 
@@ -22,16 +22,18 @@ from .mending import settle_layout
 from .using import open_file, opened
 
 ATTEMPTS_MAX = 4
-"""How often a name is tried that other clients make and remove at the same time."""
+"""Maximum attempts on a name that other clients are creating and removing concurrently."""
 
 PARENT_KEY = "glusterfs.preop.parent.key"
-"""With this key a brick of GlusterFS makes a name only if the directory has the layout that the client knows. Else it
-answers EIO."""
+"""An xdata key that makes a GlusterFS brick check the client's cached layout of the parent directory.
+
+If the layout differs, the brick returns EIO and creates nothing.
+"""
 
 Make = Callable[[Translator, Call], Awaitable[Made]]
 
 
-# --- making ----------------------------------------------------------------------------------------------------------
+# --- creating ---------------------------------------------------------------------------------------------------------
 
 
 async def create(children: Children, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Made:
@@ -51,7 +53,7 @@ async def create(children: Children, call: Call, loc: Loc, flags: int, mode: int
         except FileExistsError:
             if flags & os.O_EXCL:
                 raise
-            continue  # another client was faster
+            continue  # another client won the race
         children.known[made.iatt.gfid].place = child
         opened(children, fd, flags, child)
         return made
@@ -59,7 +61,7 @@ async def create(children: Children, call: Call, loc: Loc, flags: int, mode: int
 
 
 def _with_layout(children: Children, child: Translator, call: Call, loc: Loc) -> Call:
-    """Only for create and mkdir: with other fops a brick would take the layout for an attribute of the new object."""
+    """Add the layout check to `call`. For create and mkdir only: other fops would store it as an xattr."""
     part = (children.known[loc.parent].layout or {}).get(child)
     if part is None:
         return call
@@ -67,7 +69,7 @@ def _with_layout(children: Children, child: Translator, call: Call, loc: Loc) ->
 
 
 async def _open_found(children: Children, call: Call, found: Found, flags: int, fd: Fd) -> Made:
-    """What `create` does with a file that is there."""
+    """Handle a `create` of a name that already exists."""
     if flags & os.O_EXCL:
         raise fail(errno.EEXIST)
     if found.place is None:
@@ -78,7 +80,7 @@ async def _open_found(children: Children, call: Call, found: Found, flags: int, 
 
 
 async def make_file(children: Children, call: Call, loc: Loc, make: Make) -> Made:
-    """mknod and symlink."""
+    """Implement mknod and symlink."""
     if not children.was_free(loc):
         await _refuse_taken(children, call, loc)
     child, made = await _make_file(children, call, loc, make)
@@ -92,7 +94,7 @@ async def _refuse_taken(children: Children, call: Call, loc: Loc) -> None:
 
 
 async def child_for_new(children: Children, loc: Loc) -> Translator:
-    """The child that a new name is hashed to. ENOTCONN: it is away."""
+    """Return the hashed child of a new name. Raise ENOTCONN if it is offline."""
     child = await hashed_child(children, loc.parent, loc.name)
     if child is None:
         children.require(children.all, "the name may belong there")
@@ -102,7 +104,7 @@ async def child_for_new(children: Children, loc: Loc) -> Translator:
 
 
 async def _make_file(children: Children, call: Call, loc: Loc, make: Make) -> tuple[Translator, Made]:
-    """Where the name is hashed to. If that child is nearly full, where the most space is, with a link file."""
+    """Create a file on its hashed child or, if that is nearly full, on the emptiest child, with a link file."""
     hashed, gfid = await child_for_new(children, loc), call.asked("gfid-req")
     await children.room.ask(children.own_call())
     place = children.room.instead_of(hashed)
@@ -118,7 +120,7 @@ async def _make_file(children: Children, call: Call, loc: Loc, make: Make) -> tu
 async def _make(
     children: Children, call: Call, loc: Loc, make: Make, *, has_locks: bool = False
 ) -> tuple[Translator, Made]:
-    """Make a name that was free a moment ago, where it is hashed to."""
+    """Create a name on its hashed child. The name was free a moment ago."""
     for _ in range(ATTEMPTS_MAX):
         child = await child_for_new(children, loc)
         layout = children.known[loc.parent].layout or {}
@@ -126,7 +128,7 @@ async def _make(
             return child, await make(child, call)
         except FileExistsError:
             locks = () if has_locks else name_locks(child, loc.parent, loc.name)
-            async with locked(children, *locks):  # a link file that leads nowhere, or one that was just made?
+            async with locked(children, *locks):  # a dangling link file, or one that was just created?
                 taken = await find_or_none(children, children.own_call(), loc) is not None
                 if taken or not await remove_link(children, child, loc):
                     raise
@@ -137,7 +139,7 @@ async def _make(
 
 
 async def mkdir(children: Children, call: Call, loc: Loc, mode: int, umask: int) -> Made:
-    """On the child that the name is hashed to first: of two clients that make the same name, one is refused there."""
+    """Create a directory, on the hashed child first. If two clients create the same name, one of them fails there."""
     if not children.was_free(loc):
         await _refuse_taken(children, call, loc)
     async with locked(children, *name_locks(await child_for_new(children, loc), loc.parent, loc.name)):
@@ -168,7 +170,7 @@ async def _undo_mkdir(children: Children, loc: Loc, made: list[Translator]) -> N
 
 
 async def link(children: Children, call: Call, old: Loc, new: Loc) -> Made:
-    """The new name stands beside the file, and a link file where it is hashed to."""
+    """Create the new name on the child that has the file, and a link file on the name's hashed child."""
     found = await find(children, call.with_xdata(None), Loc(old.gfid) if old.gfid != NULL_GFID else old)
     if found.place is None:
         raise fail(errno.EPERM, os.fsdecode(new.name))
@@ -189,7 +191,7 @@ async def unlink(children: Children, call: Call, loc: Loc, xflags: int) -> Remov
     place = _last_place(children, loc)
     if place is None or place is await hashed_child(children, loc.parent, loc.name):
         search = Search(children, call.with_xdata(None), loc)
-        if place is not None:  # its own unlink tells whether it still has the file
+        if place is not None:  # its unlink shows whether it still has the file
             await search.ask(child for child in children.all if child is not place)
             if search.all_lack_it and not children.away:
                 return await place.unlink(call, loc, xflags)
@@ -210,21 +212,24 @@ async def unlink(children: Children, call: Call, loc: Loc, xflags: int) -> Remov
 
 
 def _last_place(children: Children, loc: Loc) -> Translator | None:
-    """The child on which the file was last seen. If its name is hashed to another one, there is a link file. Then the
-    name has to be locked anyway, and is looked up only under the lock."""
+    """Return the child on which the file was last seen, or None if that is unknown or a child is offline.
+
+    If it is not the hashed child, there is a link file. The name must then be locked anyway, and is looked up only
+    under the lock.
+    """
     known = children.known.known(loc.gfid)
     return None if known is None or children.away else known.place
 
 
 async def remove_name(call: Call, where: Iterable[Translator], loc: Loc) -> None:
-    """Remove what is left of a name: link files that lead nowhere."""
+    """Remove the dangling link files that remain under a name."""
     for child in where:
-        with suppress(OSError):  # they do no harm
+        with suppress(OSError):  # they are harmless
             await child.unlink(by_system(call), Loc(parent=loc.parent, name=loc.name))
 
 
 async def rmdir(children: Children, call: Call, loc: Loc, xflags: int) -> Removed:
-    """Everywhere or nowhere."""
+    """Remove a directory from all children or from none."""
     found = await find(children, call.with_xdata(None), loc)
     if found.place is not None:
         raise fail(errno.ENOTDIR, os.fsdecode(loc.name))
@@ -243,7 +248,7 @@ async def rmdir(children: Children, call: Call, loc: Loc, xflags: int) -> Remove
                 refused = error
     if refused is not None:
         with suppress(OSError):
-            await look(children, children.own_call(), loc)  # makes it again where it was removed
+            await look(children, children.own_call(), loc)  # recreates the copies that were removed
         raise refused
     return removed
 

@@ -1,4 +1,4 @@
-"""How large and how full the children are. Larger ones get more names, and nearly full ones no new files."""
+"""The size and free space of the children. Larger ones get wider hash ranges, and nearly full ones no new files."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from volgraph.graph import ROOT_LOC, Call, Space, State, Translator, fan_out
 from volgraph.graph.options import Share
 
 ASK_SECONDS = 10.0
-"""How long an answer about the free space counts."""
+"""How long the children's free space is cached."""
 
 
 class Room:
-    """What the children have said about their space."""
+    """A cache of the children's statfs replies."""
 
     def __init__(self, node: Translator, kept_free: Share, by_size: bool) -> None:
         self._node = node
@@ -21,7 +21,7 @@ class Room:
         self._asked = float("-inf")
 
     async def ask(self, call: Call) -> None:
-        """Ask all children, if their last answers are old."""
+        """Query all children, if the cached replies have expired."""
         now = self._node.seams.clock.monotonic()
         if now < self._asked + ASK_SECONDS:
             return
@@ -32,7 +32,7 @@ class Room:
                 self._spaces[outcome.child] = outcome.value
 
     def size(self, child: Translator) -> int:
-        """In bytes; the same for all if one is not known, or if the size is not to count."""
+        """Return a child's weight: its size in bytes, or 1 for all if any size is unknown or weighting is off."""
         sizes = {child: space.blocks * space.frsize for child, space in self._spaces.items()}
         return sizes[child] if self._by_size and len(sizes) == len(self._node.children) and all(sizes.values()) else 1
 
@@ -45,7 +45,7 @@ class Room:
         return space.bavail * space.frsize
 
     def instead_of(self, child: Translator) -> Translator | None:
-        """The child with the most free space, if this one is full and that one is not."""
+        """If `child` is full, return the child with the most free space that is not. Otherwise return None."""
         if not self.is_full(child):
             return None
         others = [each for each in self._spaces if each.state is State.UP and not self.is_full(each)]

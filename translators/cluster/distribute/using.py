@@ -1,11 +1,11 @@
-"""A call on the contents, attributes or locks of a file goes to the child that has it, also while the file moves.
+"""Route a fop on a file's data, attributes or locks to the child that has the file, even during migration.
 
-GlusterFS moves files to other children while clients use them (see link_files.py). The mode in a reply tells: the
-file is a link file by now, so the call is repeated where the file went; or it is being copied, so a change is
-repeated there. An open file is opened there, too.
+GlusterFS migrates files while clients use them. The mode in a reply reveals this. If the file has become a link file,
+the call is repeated on the child that it points to. If the file is being copied, a change is repeated on the target. An
+open file is opened there as well.
 
-While any client has the file open at its old place, the link file stays there without a name. A brick of GlusterFS
-then answers ENOENT to calls by gfid, but serves each fd with what was written to the link file.
+While any client has the file open on the old child, the link file remains there without a name. A GlusterFS brick then
+returns ENOENT for calls by gfid, but serves each fd from whatever was written to the link file.
 """
 
 from __future__ import annotations
@@ -49,34 +49,37 @@ Wind = Callable[[Translator, Call], Awaitable[R]]
 """Calls a fop on the child that has the file."""
 
 ATTEMPTS_MAX = 8
-"""How often a call follows a file that moves on, before it fails with EBUSY."""
+"""How often a call follows a file that keeps migrating, before it fails with EBUSY."""
 
 FOR_REOPENING = ~(os.O_CREAT | os.O_EXCL | os.O_TRUNC | os.O_APPEND)
-"""O_APPEND is told with each write instead: on a copy that is being made, appended bytes have a fixed place."""
+"""The flags to keep when reopening. O_APPEND is passed per write, as a migration target needs a fixed offset."""
 
 MAY_HAVE_MOVED = frozenset((errno.ENOENT, errno.ESTALE, errno.EACCES))
-"""How a child refuses a file that has left it. EACCES: an ordinary user may not open a link file."""
+"""The errors from a child that a file has left. EACCES: an ordinary user may not open a link file."""
 
 PROTECT_KEY = "trusted.glusterfs.protect.writes"
-"""With this key a write on the new copy ends the copying, if that would overwrite the new bytes with old ones.
-GlusterFS then lets the file stay where it was."""
+"""An xdata key for writes to a migration target.
+
+Such a write aborts the migration if the copying would overwrite the new data with old data. GlusterFS then leaves the
+file where it was.
+"""
 
 TRUSTED_SECONDS = 1.0
-"""So long the locks of an open file are taken where it was seen, without another question."""
+"""How long locks on an open file go to its last known child before the location is checked again."""
 
 WITH_ATTRIBUTES = ("iatt", "post", "pre")
 
 
 @define(eq=False)
 class Opened:
-    """Where an fd is open."""
+    """The children on which an fd is open."""
 
     place: Translator
     """The child that has the file, as far as is known."""
     flags: int
     on: set[Translator]
     left: tuple[Translator, ...] = ()
-    """Those on which it stands for a link file. If the file comes back to one, it is another file on that disk."""
+    """The children on which the fd now refers to a link file. A file that migrates back to one is a new inode there."""
     trusted_until: float = 0.0
 
     def leave(self, child: Translator) -> None:
@@ -91,7 +94,10 @@ def opened(children: Children, fd: Fd, flags: int, place: Translator) -> None:
 async def open_file(
     children: Children, call: Call, gfid: Gfid, flags: int, fd: Fd, place: Translator, copied_to: Translator | None
 ) -> Acknowledged:
-    """`place`: where the file was seen last. For O_TRUNC that must be just now: it would empty a link file as well."""
+    """Open a file that was last seen on `place`.
+
+    With O_TRUNC, `place` must come from a fresh lookup, as the open would truncate a link file just the same.
+    """
     at = Loc(gfid)
     place, reply = await wherever(children, at, place, lambda child: child.open(call, at, flags, fd))
     if copied_to is not None and flags & os.O_TRUNC and flags & os.O_ACCMODE != os.O_RDONLY:
@@ -107,7 +113,7 @@ async def open_file(
 async def wherever(
     children: Children, at: Loc, place: Translator, wind: Callable[[Translator], Awaitable[R]]
 ) -> tuple[Translator, R]:
-    """Call a fop whose reply has no attributes. If the child refuses it as the file has left, follow the file."""
+    """Call a fop whose reply has no attributes. If it fails because the file has migrated, follow the file."""
     for _ in range(ATTEMPTS_MAX):
         try:
             return place, await wind(place)
@@ -126,8 +132,11 @@ async def use_file(
     *,
     again: Callable[[R], Wind[R]] | None = None,
 ) -> R:
-    """Call a fop whose reply tells the attributes of the file. `again` is for changes: given the reply, it tells how to
-    make the same change on a copy on the move."""
+    """Call a fop whose reply has the file's attributes, and follow the file if it has migrated.
+
+    A fop that changes the file passes `again`. Given the reply, it returns the call that makes the same change on a
+    migration target.
+    """
     state = _state_of(children, target)
     place = await _known_place(children, target) if state is None else state.place
     call = _seeing(call)
@@ -149,7 +158,7 @@ async def use_file(
             place = await _follow(children, target, found)
             continue
         found = await found_by_gfid(children, children.own_call(), target.gfid)
-        copy = found.copied_to if found.place is place else found.place  # the move may have ended since the reply
+        copy = found.copied_to if found.place is place else found.place  # the migration may have ended since
         if copy is None:
             return reply
         if again is not None:
@@ -163,14 +172,16 @@ def _restless(children: Children) -> OSError:
 
 
 async def settled(children: Children, call: Call, fd: Fd) -> Translator:
-    """Where an open file is now, for fops whose replies would not tell that it has moved."""
+    """Return the current child of an open file, for fops whose replies would not reveal a migration."""
     await use_file(children, call.with_xdata(None), fd, lambda child, call: child.fstat(call, fd))
     return place_of_fd(children, fd)
 
 
 async def lock_file(children: Children, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Locked:
-    """A lock is taken where the file is now: on a link file it would exclude no other client. It does not move with the
-    file, so it is given back wherever the file was."""
+    """Lock on the file's current child, as a lock on a link file would exclude no other client.
+
+    Locks do not migrate with the file, so an unlock also goes to every child that the file has left.
+    """
     state = _state_of(children, fd)
     if flock.type is LockType.UNLOCK:
         for child in () if state is None else state.left:
@@ -185,8 +196,10 @@ async def lock_file(children: Children, call: Call, fd: Fd, command: LockCommand
 
 
 def write(children: Children, call: Call, fd: Fd, data: Buffer, offset: int, flags: int) -> Awaitable[Written]:
-    """A copy that is being made gets the very bytes that the file got, at the same place. Either child may write only a
-    part, and the copy has another length than the file, so it must not append."""
+    """Write to a file, and write exactly the same bytes at the same offset to a migration target.
+
+    Either child may write only part of the data. The target's length differs from the file's, so it must not append.
+    """
     state = _state_of(children, fd)
     flags |= (fd.flags if state is None else state.flags) & os.O_APPEND
 
@@ -201,8 +214,7 @@ def write(children: Children, call: Call, fd: Fd, data: Buffer, offset: int, fla
 
 
 async def change_file(children: Children, call: Call, target: Loc | Fd, wind: Wind[R]) -> R:
-    """Call a fop that changes extended attributes. Its reply would not tell that the file has moved, so the file is
-    looked up first."""
+    """Call a fop that changes xattrs. Its reply would not reveal a migration, so the file is looked up first."""
     place, copied_to = await _look_before(children, target)
     reply = await wind(place, call)
     if copied_to is not None:
@@ -217,8 +229,10 @@ async def set_attributes(
     new: NewAttributes,
     wind: Callable[[Translator, Call, NewAttributes], Awaitable[Changed]],
 ) -> Changed:
-    """Only where the file is: GlusterFS gives the attributes to a copy when the copy is complete. Until then it is a
-    link file, and would be taken for the file if it got another mode."""
+    """Set attributes on the source only, except for the size. GlusterFS copies them when the migration completes.
+
+    Until then the target is a link file, and would be mistaken for the file itself if its mode changed.
+    """
     place, copied_to = await _look_before(children, target)
     if copied_to is None:
         return await wind(place, call, new)
@@ -230,27 +244,27 @@ async def set_attributes(
 
 
 async def _look_before(children: Children, target: Loc | Fd) -> tuple[Translator, Translator | None]:
-    """Where a file is, and where it is being copied to."""
+    """Return the child that has a file, and the target if the file is migrating."""
     if isinstance(target, Fd) and _state_of(children, target) is not None:
-        await settled(children, children.own_call(), target)  # no lookup shows that the fd stands for an old link file
+        await settled(children, children.own_call(), target)  # a lookup cannot show that the fd is on an old link file
     try:
         found = await found_by_gfid(children, children.own_call(), target.gfid)
     except OSError as error:
         if error.errno != errno.ESTALE or (state := _state_of(children, target)) is None:
             raise
-        return state.place, None  # it has no name any more, but is open
+        return state.place, None  # unlinked, but still open
     return await _follow(children, target, found), found.copied_to
 
 
 async def _repeat(children: Children, call: Call, target: Loc | Fd, child: Translator, wind: Wind[R]) -> None:
-    """Make a change on the child to which a file is being copied. What the caller may do was checked on the other."""
+    """Repeat a change on the migration target, as root: permissions were checked on the source."""
     await _open_also(children, target, child)
     xdata = {**(call.xdata or {}), PROTECT_KEY: 1}
     await wind(child, attrs.evolve(call, uid=0, gid=0, groups=(), xdata=xdata))
 
 
 async def reader(children: Children, gfid: Gfid) -> Translator:
-    """A child that has an object, for fops whose replies would not tell that it has moved."""
+    """Return a child that has the object, for fops whose replies would not reveal a migration."""
     found = await found_by_gfid(children, children.own_call(), gfid)
     if found.place is not None:
         return found.place
@@ -259,7 +273,7 @@ async def reader(children: Children, gfid: Gfid) -> Translator:
 
 
 def place_of_fd(children: Children, fd: Fd) -> Translator:
-    """The child on which a file is used. An fd that was not opened here has none of its own."""
+    """Return the child that serves an fd. For an fd that was not opened here, use the file's cached location."""
     state = _state_of(children, fd)
     place = state.place if state is not None else children.known[fd.gfid].place
     if place is None:
@@ -268,13 +282,13 @@ def place_of_fd(children: Children, fd: Fd) -> Translator:
 
 
 def places_of_fd(children: Children, fd: Fd) -> Sequence[Translator]:
-    """All children on which an fd is open."""
+    """Return all children on which an fd is open."""
     state = _state_of(children, fd)
     return [place_of_fd(children, fd)] if state is None else [*state.on]
 
 
 def _state_of(children: Children, target: Loc | Fd) -> Opened | None:
-    """None also for an open directory, which has a listing there."""
+    """Return the state of an open file, or None. An open directory has a `Listing` in its slot, and yields None."""
     state = target.slots.get(children.node) if isinstance(target, Fd) else None
     return state if isinstance(state, Opened) else None
 
@@ -287,8 +301,10 @@ async def _known_place(children: Children, target: Loc | Fd) -> Translator:
 
 
 async def _elsewhere(children: Children, target: Loc | Fd, place: Translator) -> Found | None:
-    """The file, if it has left a child. None: it is still there, or is gone: an open file can be used without a
-    name."""
+    """Return the file if it has left `place`.
+
+    Return None if it is still there or was unlinked, as an open file remains usable without a name.
+    """
     children.known[target.gfid].place = None
     try:
         found = await found_by_gfid(children, children.own_call(), target.gfid)
@@ -300,8 +316,11 @@ async def _elsewhere(children: Children, target: Loc | Fd, place: Translator) ->
 
 
 async def _behind_old_link(children: Children, target: Loc | Fd, place: Translator) -> Found | None:
-    """For an fd that shows the mode of a link file, though no other child has the file. None: that is the file's own
-    mode. Otherwise the file has moved away, and has come back since, or was removed: ESTALE."""
+    """Handle an fd that shows the mode of a link file although no other child has the file.
+
+    Return None if that is the file's real mode. Otherwise the file has migrated, and has since come back (return it) or
+    been removed (raise ESTALE).
+    """
     if not isinstance(target, Fd):
         return None
     try:
@@ -309,7 +328,7 @@ async def _behind_old_link(children: Children, target: Loc | Fd, place: Translat
     except OSError as error:
         if error.errno != errno.ENODATA:
             raise
-        # Ask once more: another call may have found the file since the reply, and opened the fd again.
+        # Check again: since the reply, another call may have found the file and reopened the fd.
         if looks_like_a_link((await place.fstat(children.own_call(), target)).iatt):
             return None
     else:
@@ -319,7 +338,7 @@ async def _behind_old_link(children: Children, target: Loc | Fd, place: Translat
 
 
 async def _follow(children: Children, target: Loc | Fd, found: Found) -> Translator:
-    """Use the file where it is now. An open file is opened there."""
+    """Switch to the file's current child, and open an open file there."""
     assert found.place is not None
     await _open_also(children, target, found.place)
     if (state := _state_of(children, target)) is not None and state.place is not found.place:
@@ -329,7 +348,7 @@ async def _follow(children: Children, target: Loc | Fd, found: Found) -> Transla
 
 
 async def _open_also(children: Children, target: Loc | Fd, child: Translator) -> None:
-    """An fd that is open somewhere is opened on this child, too."""
+    """If `target` is an open fd, also open it on `child`."""
     state = _state_of(children, target)
     if not isinstance(target, Fd) or state is None:
         return
@@ -355,7 +374,7 @@ def _without_copied_mode(reply: R) -> R:
 
 
 def _seeing(call: Call) -> Call:
-    """The same call, with attributes in the reply."""
+    """Return `call` with attributes requested in the reply."""
     if call.attributes:
         return call
     again = call.with_xdata(call.xdata)
