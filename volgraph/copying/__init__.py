@@ -1,10 +1,9 @@
-"""Copies of files and trees: into a volume, out of it, or from one volume to another, as `cp -a` makes them.
+"""Copy files and trees into a volume, out of it, or between volumes, like `cp -a`.
 
-`copy` has the steps of a copy. `trees` says what each side has to offer: `local_tree` is the local file system,
-`volume_tree` a volume. `attributes` has the owner, mode and extended attributes that go with a copy. `room`
-tells whether a file can be replaced.
+`Copy` implements the algorithm. `Tree` is the interface of a source or target, implemented by `LocalTree` for the local
+file system and by `VolumeTree` for a volume.
 
-They are imported on first use: every `Volume` can copy trees, but few do.
+The names are imported lazily: every `Volume` can copy trees, but few do.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The owner, the mode and the extended attributes that go with a copy."""
+"""The owner, mode and xattrs that a copy preserves."""
 
 from __future__ import annotations
 
@@ -9,26 +9,25 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 NO_HOLES = frozenset((errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS))
-"""The source cannot tell where the holes of a file are."""
+"""Errors that mean the source cannot report the holes of a file."""
 NO_XATTRS = frozenset((errno.EOPNOTSUPP, errno.EPERM, errno.EACCES))
-"""A side refuses an extended attribute. The copy is made without it, as `cp -a` does."""
+"""Errors that mean the source or target refuses an xattr. The xattr is then skipped, as `cp -a` does."""
 
 PRIVATE = 0o600
 """The permissions of a file until its copy is complete."""
 
 CAPABILITY = "security.capability"
-"""The rights that a program has in addition to those of its user. A write and a change of owner remove this attribute,
-so it is set last."""
+"""The xattr for file capabilities. A write or a change of owner removes it, so it is set last."""
 
 NEVER_COPIED = (
     *("trusted.afr.", "trusted.gfid", "trusted.pgfid.", "trusted.glusterfs.", "trusted.volgraph."),
     *("security.selinux", "security.ima", "security.evm"),
 )
-"""Attributes by which a brick, or the system, describes this one object."""
+"""Prefixes of the xattrs by which a brick or the system describes one particular object."""
 
 
 def kept(xattrs: Mapping[str, bytes]) -> dict[str, bytes]:
-    """The attributes that go with a copy. Only root may set others than `user.` and access lists."""
+    """Return the xattrs to copy. Only root may set any other than `user.` xattrs and ACLs."""
     wanted = (
         ("user.", "system.posix_acl_", "trusted.", "security.") if os.geteuid() == 0 else ("user.", "system.posix_acl_")
     )
@@ -38,14 +37,15 @@ def kept(xattrs: Mapping[str, bytes]) -> dict[str, bytes]:
 
 
 def owner_of(st: os.stat_result) -> tuple[int, int] | None:
-    """The owner and group that a copy gets. None: it belongs to this process, because only root may change owners."""
+    """Return the uid and gid for a copy, or None if this process is not root and so cannot change owners."""
     return (st.st_uid, st.st_gid) if os.geteuid() == 0 else None
 
 
 def mode_of(st: os.stat_result, owned: bool) -> int:
-    """The permissions of a copy. `owned`: the copy has the owner of its source.
+    """Return the permissions for a copy. `owned` means that the copy has the owner of its source.
 
-    A program keeps its set-id bits only with its owner and group. Otherwise it would run as another user than before.
+    An executable keeps its set-id bits only if it keeps its owner and group. Otherwise it would run as a different
+    user.
     """
     mode = mode_bits.S_IMODE(st.st_mode)
     if owned or mode_bits.S_ISDIR(st.st_mode) or (st.st_uid, st.st_gid) == (os.geteuid(), os.getegid()):
@@ -55,7 +55,7 @@ def mode_of(st: os.stat_result, owned: bool) -> int:
 
 @contextmanager
 def ignoring_refused_xattrs() -> Iterator[None]:
-    """Go on without an attribute that cannot be read or set."""
+    """Suppress the errors for an xattr that cannot be read or set."""
     try:
         yield
     except OSError as error:

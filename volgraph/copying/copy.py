@@ -1,14 +1,14 @@
-"""The steps of a copy, the same for every pair of sides.
+"""The copy algorithm, which is the same for every kind of source and target.
 
-A copy is what `cp -a` makes: it keeps modes, times (to the nanosecond), extended attributes, symlinks, hard links
-within the tree, holes, fifos, sockets and devices. If root copies, it keeps owners too.
+Like `cp -a`, a copy preserves modes, times (to the nanosecond), xattrs, symlinks, hard links within the tree, holes,
+fifos, sockets and devices. When run as root, it also preserves owners.
 
-A file may break off half-way. If the copy made the file, the copy removes it, because half a file looks whole under its
-name. A file that was there before stays incomplete, and the error says so. It is not touched if the new contents are
-known not to fit (see `room`).
+Copying a file may fail midway. A file that the copy created is then removed, because a partial file looks complete
+under its name. A file that already existed is left incomplete, and the error says so. It is not touched if the new
+contents are known not to fit (see `room`).
 
-If a side is remote, the new small files of a directory are copied side by side. A file that replaces another is always
-copied alone: otherwise other files could take the room that was found for it.
+If the source or target is remote, the new small files of a directory are copied concurrently. A file that replaces
+another is always copied on its own, as other files could otherwise use up the space that was checked for it.
 """
 
 from __future__ import annotations
@@ -35,35 +35,38 @@ Progress = Callable[[str, int], None]
 OnError = Callable[[OSError], object]
 
 ONTO_ITSELF = "Cannot be copied onto or into itself"
-"""What an error says of such a copy."""
+"""The error message for a copy onto or into its source."""
 
 IN_A_BRICK = "Is a brick of the volume, or lies in one"
-"""The same, for the directories in which a volume keeps its data."""
+"""The error message for a path in one of a volume's brick directories."""
 
 PROGRESS_BYTES = 16 << 20
-"""`progress` is called after each so many bytes of a long file."""
+"""For a large file, `progress` is called at intervals of this many bytes."""
 
 SMALL_BYTES_MAX = WHOLE_MAX
-"""Longer files are copied one after the other. A unify would choose their disks before any of them has taken room."""
+"""Larger files are copied sequentially. Otherwise a unify would place them all before any had used space."""
 
 BETTER_ALONE = frozenset((errno.EEXIST, errno.ENOSPC, errno.EDQUOT))
-"""A file that meets one of these beside others is copied again, by itself."""
+"""A file that fails with one of these errors in a concurrent batch is retried on its own."""
 
 COMPARED_BYTES = 1 << 17
 
 INO_OF_GFID_MIN = 1 << 63
-"""The inode number of an object with a random gfid is at least this. So high a number is no chance match."""
+"""The lowest inode number of an object with a random gfid. A match this high is not a coincidence."""
 SAME_TIME_SECONDS = 2
-"""How far the copies of a file may differ in its time."""
+"""How much the mtime of a file may differ between its replicas."""
 
 NO_LINK = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.EMLINK, errno.EXDEV))
-"""The target cannot make this hard link, so the file is copied a second time."""
+"""Errors that mean the target cannot create a hard link. The file is then copied again."""
 
 
 @define
 class CopyCount:
-    """What a copy has made. `links`: further names of files that were already copied. `specials`: fifos, sockets and
-    devices. `bytes`: data without holes. `failed`: names that could not be copied."""
+    """The counts for one copy operation.
+
+    `links` counts additional hard links to files already copied. `specials` counts fifos, sockets and devices. `bytes`
+    excludes holes. `failed` counts the entries that could not be copied.
+    """
 
     files: int = 0
     directories: int = 0
@@ -76,7 +79,7 @@ class CopyCount:
 
 @frozen
 class _Item:
-    """One name to copy."""
+    """One entry to copy."""
 
     here: str
     """Its path in the source."""
@@ -85,25 +88,25 @@ class _Item:
     st: os.stat_result
     """Its attributes in the source."""
     is_top: bool = False
-    """The path that the caller named. Only there a symlink may be followed."""
+    """Whether this is the path that the caller gave. Only there may a symlink be followed."""
     filled: bool = False
-    """A directory whose contents are copied. Only its own attributes are missing."""
+    """Marks a directory whose contents have been copied, so that only its own attributes remain."""
     only_new: bool = False
-    """A file that is copied beside others. It must not replace one."""
+    """Marks a file in a concurrent batch. It must not replace an existing file."""
 
     @property
     def is_small_file(self) -> bool:
-        """Not one with several names: the later ones are links to the copy of the first."""
+        """Whether this is a small regular file with one link. Further links must wait for the first to be copied."""
         return mode_bits.S_ISREG(self.st.st_mode) and self.st.st_size <= SMALL_BYTES_MAX and self.st.st_nlink == 1
 
 
 @define(eq=False)
 class Copy:
-    """One copy of a file, or of a directory with everything below it.
+    """One copy operation, of a file or of a directory with everything below it.
 
-    `on_error` gets the error of each name that cannot be copied, and the copy goes on. Without `on_error` the first
-    error ends the copy. `progress` gets each path when it is done, with the bytes copied since the last call; for a
-    long file it is called several times.
+    `on_error` is called with the error for each entry that cannot be copied, and the copy continues. Without
+    `on_error`, the first error aborts the copy. `progress` is called with each finished path and the number of bytes
+    copied since the last call; for a large file it is called several times.
     """
 
     source: Tree
@@ -113,22 +116,26 @@ class Copy:
     on_error: OnError | None = None
     count: CopyCount = field(init=False, factory=CopyCount)
     _first: dict[Identity, tuple[str, int]] = field(init=False, factory=dict)
-    """For each file with several names: the path of its copy, and how many names are still to come."""
+    """For each hard-linked file: the path of its copy, and the number of links not seen yet."""
     _bricks: frozenset[Identity] = field(init=False, default=frozenset())
     _goal: int = field(init=False, default=0)
-    """The inode number of the directory that takes the copy of a tree."""
+    """The inode number of the top directory in the target."""
     _unsure_bytes: Counter[str] = field(init=False, factory=Counter)
-    """By path, what is copied of the files that go side by side. It counts when a file is whole: else it is copied
-    again."""
+    """The bytes copied so far for each file in a concurrent batch, by path.
+
+    They are counted only once the file is complete, as it may be copied again.
+    """
     _reported_bytes: int = field(init=False, default=0)
     """`count.bytes` at the last call of `progress`."""
 
     async def run(self, path: str, goal: str, follow: bool = True) -> CopyCount:
-        """Copy `path`, with everything below it, to `goal`. Unless `follow`, a symlink at `path` is copied as one.
-        EINVAL: the goal is the source, or lies in the source."""
+        """Copy `path` recursively to `goal`. If `follow` is false, a symlink at `path` is copied as a symlink.
+
+        Raise EINVAL if `goal` is the source or is inside it.
+        """
         for name in ("choose", "progress", "on_error"):
             if not (getattr(self, name) is None or callable(getattr(self, name))):
-                raise TypeError(f"{name} must be a function")  # now, not when half of a file is replaced
+                raise TypeError(f"{name} must be a function")  # fail before a file is half replaced
         top = _Item(path, goal, await self.source.stat(path, follow), is_top=True)
         await self._refuse_into_itself(top)
         self._bricks = self.target.bricks()
@@ -137,13 +144,13 @@ class Copy:
             item = todo.pop()
             try:
                 await (self._several(item, todo) if item.only_new else self._one(item, todo))
-            except BaseException:  # an error, or a cancellation
+            except BaseException:  # an error or a cancellation
                 await self._finish_begun([*todo, item])
                 raise
         return self.count
 
     async def _several(self, first: _Item, todo: list[_Item]) -> None:
-        """Copy the small files of one directory side by side. Those that are better alone go back on `todo`."""
+        """Copy the small files of one directory concurrently. Those to retry on their own go back on `todo`."""
         files, alone = [first], list[_Item]()
         while todo[-1].only_new:
             files.append(todo.pop())
@@ -160,7 +167,7 @@ class Copy:
                 await self._beside_others(item, todo)
             elif item.st.st_nlink or item.is_top:
                 await self._other(item)
-            else:  # the listing could not tell its attributes, and its disk may be back by now
+            else:  # listed without attributes; its disk may be back online by now
                 await self._other(attrs.evolve(item, st=await self.source.stat(item.here, False)))
         except OSError as error:
             self.count.failed += 1
@@ -183,7 +190,7 @@ class Copy:
             del self._unsure_bytes[item.there]
 
     async def _finish(self, item: _Item) -> None:
-        """Give a directory its attributes. If its xattrs cannot be read, the copy still gets mode and times."""
+        """Set the attributes of a directory. If its xattrs cannot be read, it still gets its mode and times."""
         xattrs: Mapping[str, bytes] = {}
         try:
             xattrs = await self.source.xattrs(item.here, True)
@@ -191,7 +198,7 @@ class Copy:
             await self.target.finish(item.there, item.st, xattrs)
 
     async def _finish_begun(self, todo: list[_Item]) -> None:
-        """The copy has broken off. Give the begun directories their modes: until then only their owner can enter."""
+        """After an abort, set the modes of the unfinished directories. Until then only their owner can enter them."""
         with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True):
             for item in reversed(todo):
                 if item.filled:
@@ -199,13 +206,14 @@ class Copy:
                         await self._finish(item)
 
     async def _directory(self, item: _Item, todo: list[_Item]) -> None:
-        """Make a directory, or use the one that is there. Then put its entries on `todo`, the last entry first.
+        """Create a directory or use the existing one, then push its entries on `todo` in reverse order.
 
-        The goal may be a symlink to a directory, because the caller named it. Below the goal no symlink is followed.
+        The top-level target may be a symlink to a directory, because the caller named it. No symlink below it is
+        followed.
         """
         if identity_of(item.st) in self._bricks:
             raise _in_a_brick(self.source, item.here)
-        if item.st.st_ino == self._goal >= INO_OF_GFID_MIN:  # one side is a mount of the other: this would never end
+        if item.st.st_ino == self._goal >= INO_OF_GFID_MIN:  # one side is a mount of the other: endless recursion
             raise self._itself(item)
         try:
             await self.target.mkdir(item.there)
@@ -223,7 +231,7 @@ class Copy:
                 here = os.path.join(item.here, name)
                 if self.choose is None or self.choose(here):
                     found.append(_Item(here, os.path.join(item.there, name), st))
-        finally:  # also if only a part of the directory can be read
+        finally:  # even if only part of the directory could be read
             if self.source.is_remote or self.target.is_remote:
                 found = [attrs.evolve(each, only_new=each.is_small_file) for each in found]
             todo += sorted(found, key=lambda each: (not each.only_new, each.here), reverse=True)
@@ -250,7 +258,7 @@ class Copy:
         self._report_progress(item)
 
     async def _replacing(self, path: str, make: Callable[[], Awaitable[None]]) -> None:
-        """Make a name. If the name is taken, remove what is there, unless it is a directory."""
+        """Create an entry. If the name is taken, replace the existing entry unless it is a directory."""
         try:
             await make()
         except FileExistsError:
@@ -260,7 +268,7 @@ class Copy:
     # --- hard links --------------------------------------------------------------------------------------------------
 
     async def _linked(self, item: _Item) -> bool:
-        """If another name of this file was copied before, make a hard link to that copy. True: the link is made."""
+        """If another link to this file was already copied, hard-link to that copy. Return whether that was done."""
         first = self._first.get(identity_of(item.st))
         if first is None:
             return False
@@ -293,7 +301,10 @@ class Copy:
                     raise
 
     async def _is_there_already(self, item: _Item, reader: Reader) -> bool:
-        """A copy that is typed again cannot write the read-only files that it has made, and need not."""
+        """Return whether the target is already identical.
+
+        A repeated copy cannot write to the read-only files that it created earlier, and does not need to.
+        """
         with suppress(OSError):
             st, there = item.st, await self.target.stat(item.there, item.is_top)
             is_alike = (there.st_mode, there.st_mtime_ns) == (st.st_mode, st.st_mtime_ns)
@@ -315,12 +326,12 @@ class Copy:
         return False
 
     async def _made_whole(self, item: _Item, reader: Reader) -> bool:
-        """Make a small file in one step, if the target can."""
+        """Create a small file atomically if the target supports that. Return whether it was created."""
         st, most = item.st, self.target.whole_max
         if st.st_size > most or st.st_blocks * 512 < st.st_size:
             return False
         contents = await reader.read(st.st_size + 1, 0)
-        if len(contents) != st.st_size or await reader.read(1, len(contents)):  # it changes meanwhile
+        if len(contents) != st.st_size or await reader.read(1, len(contents)):  # it is being modified
             return False
         if not await self.target.make_whole(item.there, item.is_top, st, contents, await reader.xattrs()):
             return False
@@ -328,10 +339,11 @@ class Copy:
         return True
 
     async def _filled(self, item: _Item, reader: Reader) -> None:
-        """Make the file, or empty the one that is there, and fill it.
+        """Create the target file, or truncate the existing one, and write the data.
 
-        One that has these bytes already is not emptied: a copy that is typed again, and broken off again, would take
-        away a file that was whole. It is written all the same, as only one of its copies was read."""
+        A file that already has the same data is not truncated: otherwise a repeated copy that is interrupted again
+        would destroy a complete file. It is still overwritten, as only one of its replicas was compared.
+        """
         st, has_holes = item.st, item.st.st_blocks * 512 < item.st.st_size
         keeps = st.st_size > 0 and not (has_holes or item.only_new) and await self._has_same_bytes(item, reader)
         begun: list[Identity | None] = []
@@ -343,47 +355,49 @@ class Copy:
                     size = await self._with_holes(item, reader, writer)
                 else:
                     end = await self._range(item, reader, writer, 0, None)
-                    size = end if keeps and end < st.st_size else None  # it has become shorter meanwhile
+                    size = end if keeps and end < st.st_size else None  # the source has shrunk meanwhile
                 await writer.finish(st, size, await reader.xattrs())
-        except BaseException as error:  # an error, or a cancellation
+        except BaseException as error:  # an error or a cancellation
             stays = bool(begun) and not (keeps and begun[0] is None)
             try:
                 stays = stays and await self._stays_incomplete(item, begun[0])
-            finally:  # also after a second Ctrl-C
+            finally:  # even after a second Ctrl-C
                 if stays:
                     self._report_incomplete(item, error)
             raise
 
     async def _stays_incomplete(self, item: _Item, made: Identity | None) -> bool:
-        """Remove an incomplete file that this copy made. True: an incomplete file stays, because it was there before
-        the copy, or because the target cannot be reached any more."""
+        """Remove an incomplete file if this copy created it. Return True if an incomplete file remains.
+
+        One remains if it existed before the copy, or if the target is no longer reachable.
+        """
         with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True), suppress(OSError):
             there = await _found(self.target, item.there, item.is_top and made is None)
             if made is None:
-                return there is not None and mode_bits.S_ISREG(there.st_mode)  # a device is as it was
+                return there is not None and mode_bits.S_ISREG(there.st_mode)  # a device is not left incomplete
             if there is not None and identity_of(there) == made:
                 await self.target.unlink(item.there)
             return False
         return True
 
     def _report_incomplete(self, item: _Item, error: BaseException) -> None:
-        """Add a note to the error. A cancellation is never shown to a person, so `on_error` gets an error for it."""
+        """Add a note to the error. A cancellation is never shown to the user, so `on_error` gets EINTR for it."""
         name = self.target.named(item.there)
         error.add_note(f"{name} is left incomplete")
         if self.on_error is not None and not isinstance(error, Exception):
             self.on_error(OSError(errno.EINTR, "Is left incomplete: the copy was interrupted", name))
 
     async def _with_holes(self, item: _Item, reader: Reader, writer: Writer) -> int:
-        """Copy the data between the holes. Returns the size of the file."""
+        """Copy the data between the holes, and return the size of the file."""
         at = 0
         while (found := await reader.data_after(at)) is not None:
             at = await self._range(item, reader, writer, *found)
-            if at < found[1]:  # the file has become shorter meanwhile
+            if at < found[1]:  # the file has shrunk meanwhile
                 return at
         return max(at, item.st.st_size)
 
     async def _range(self, item: _Item, reader: Reader, writer: Writer, start: int, end: int | None) -> int:
-        """Copy the bytes from `start` to `end`, or to the end of the file. Returns the offset that was reached."""
+        """Copy the bytes from `start` to `end`, or to the end of the file. Return the offset that was reached."""
         offset, at_once = start, writer.bytes_at_once
         while end is None or offset < end:
             size = at_once if end is None else min(end - offset, at_once)
@@ -405,17 +419,17 @@ class Copy:
             size, self._reported_bytes = self.count.bytes - self._reported_bytes, self.count.bytes
             self.progress(item.there, size)
 
-    # --- onto itself -------------------------------------------------------------------------------------------------
+    # --- copies onto the source ---------------------------------------------------------------------------------------
 
     async def _refuse_into_itself(self, top: _Item) -> None:
-        """Checked before anything is made. Each of these copies would never end, or would damage a brick:
+        """Raise EINVAL, before anything is created, for a copy that would never end or would damage a brick.
 
-        - the goal is the source, or lies in it;
-        - the goal lies in a brick of the volume that is copied;
-        - the source lies in a brick of the volume that is copied to.
+        - The target is the source, or is inside it.
+        - The target is inside a brick of the source volume.
+        - The source is inside a brick of the target volume.
         """
         here, there = top.here, top.there
-        if mode_bits.S_ISLNK(top.st.st_mode):  # it is read, and made, in its directory: where it leads does not count
+        if mode_bits.S_ISLNK(top.st.st_mode):  # a symlink is copied as such, so check its directory, not its target
             await self._refuse_link_onto_itself(top)
             here, there = os.path.dirname(here) or ".", os.path.dirname(there) or "."
         elif self.source == self.target and await _lies_in(self.target, there, {identity_of(top.st)}):
@@ -424,19 +438,18 @@ class Copy:
         await refuse_brick(self.source, here, self.target)
 
     async def _refuse_link_onto_itself(self, link: _Item) -> None:
-        """EINVAL if the goal is the symlink, or the file that it leads to: that would be removed to make way."""
+        """Raise EINVAL if the target is the symlink itself or the file it points to, which would be removed."""
         there = await _found(self.target, link.there, False) if self.source == self.target else None
         if there is None:
             return
         own = {identity_of(link.st)}
-        with suppress(OSError):  # it leads nowhere
+        with suppress(OSError):  # a dangling symlink
             own.add(identity_of(await self.source.stat(link.here, True)))
         if identity_of(there) in own:
             raise self._itself(link)
 
     async def _refuse_same_file(self, item: _Item) -> None:
-        """EINVAL if the target is another name of the source: opened for writing, the file would lose its contents
-        before they are read."""
+        """Raise EINVAL if the target is a hard link to the source. Opening it would truncate the data to be read."""
         if item.st.st_nlink > 1 and self.source == self.target:
             there = await _found(self.target, item.there, item.is_top)
             if there is not None and identity_of(there) == identity_of(item.st):
@@ -447,16 +460,17 @@ class Copy:
 
 
 async def refuse_brick(tree: Tree, path: str, other: Tree) -> None:
-    """EINVAL if a path lies in a brick of the volume on the other side: the file that is emptied for the copy could be
-    the one that is read."""
+    """Raise EINVAL if `path` is inside a brick of `other`. The file that is truncated could be the one being read."""
     if await _lies_in(tree, path, other.bricks()):
         raise _in_a_brick(tree, path)
 
 
 async def refuse_second_way(st: os.stat_result, name: str, target: Tree, path: str, follow: bool = True) -> None:
-    """EINVAL if a file with these attributes is the one at the path: one side is a mount of the other, or another spec
-    of it. The inode number tells. A backup of a disk has the same numbers, so between two volumes the size and the time
-    must be equal as well."""
+    """Raise EINVAL if the target `path` is the source file `st`, reached through a mount or another spec.
+
+    The inode number shows this. A backup of a disk has the same inode numbers, so between two volumes the size and
+    mtime must match as well.
+    """
     there = await _found(target, path, follow) if st.st_ino >= INO_OF_GFID_MIN else None
     if there is None or there.st_ino != st.st_ino:
         return
@@ -477,7 +491,7 @@ async def _found(tree: Tree, path: str, follow: bool) -> os.stat_result | None:
 
 
 async def _lies_in(tree: Tree, path: str, places: Collection[Identity]) -> bool:
-    """Is the path, or a directory above it, one of `places`?"""
+    """Return whether `path` or one of its ancestors is in `places`."""
     if not places:
         return False
     st = await _found(tree, path, True)
@@ -489,7 +503,7 @@ async def _lies_in(tree: Tree, path: str, places: Collection[Identity]) -> bool:
     while (st := await _found(tree, above, True)) is not None:
         if identity_of(st) in places:
             return True
-        if last is not None and identity_of(st) == identity_of(last):  # the root: its `..` is the root itself
+        if last is not None and identity_of(st) == identity_of(last):  # the root is its own `..`
             return False
         last, above = st, os.path.join(above, "..")
     return False

@@ -1,4 +1,4 @@
-"""The local file system as one side of a copy."""
+"""The local file system as the source or target of a copy."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class LocalWriter:
         return IO_BYTES_MAX
 
     async def write(self, data: Buffer, offset: int) -> None:
-        """Uses write, not pwrite: a device takes bytes in order only."""
+        """Write with write(2) rather than pwrite(2), as a device accepts only sequential writes."""
         with naming(self.path):
             if offset != self._offset:
                 os.lseek(self.fd, offset, os.SEEK_SET)
@@ -79,11 +79,11 @@ class LocalWriter:
 
 @define
 class LocalTree:
-    """Below the path that the caller named, no symlink is followed.
+    """The local file system. No symlink is followed below the path that the caller gave.
 
-    As a target: the names come from a volume, and a server may send false ones. A followed symlink could lead a write
-    out of the target. As a source: a file may be replaced by a symlink during the copy. A fifo that replaces a file
-    does not block the copy either.
+    As a target: the names come from a volume, and a server may send forged ones. Following a symlink could redirect a
+    write outside the target. As a source: a file may be replaced by a symlink during the copy. A fifo that replaces a
+    file does not block the copy either.
     """
 
     def named(self, path: str) -> str:
@@ -167,7 +167,7 @@ class LocalTree:
             for name, value in kept(xattrs).items():
                 with ignoring_refused_xattrs():
                     os.setxattr(path, name, value, follow_symlinks=follow)
-        finally:  # also if there is no room for the xattrs
+        finally:  # even if there is no space for the xattrs
             if not mode_bits.S_ISLNK(st.st_mode):
                 os.chmod(path, mode_of(st, owned))
             os.utime(path, ns=(st.st_atime_ns, st.st_mtime_ns), follow_symlinks=follow)
@@ -175,7 +175,7 @@ class LocalTree:
 
 @contextmanager
 def opened(path: str, flags: int, follow: bool) -> Iterator[int]:
-    """A descriptor of a file. Opening never blocks: a fifo without a reader is ENXIO."""
+    """Open a file and yield its descriptor. Opening never blocks: a fifo without a reader raises ENXIO."""
     fd = os.open(path, flags | os.O_NONBLOCK | os.O_NOCTTY | (0 if follow else os.O_NOFOLLOW), PRIVATE)
     try:
         os.set_blocking(fd, True)
@@ -185,18 +185,18 @@ def opened(path: str, flags: int, follow: bool) -> Iterator[int]:
 
 
 def require_room(path: str, follow: bool, needs: int) -> None:
-    """ENOSPC: new contents of this size are known not to fit in place of the file."""
+    """Raise ENOSPC if `needs` bytes are known not to fit in place of the existing file."""
     try:
         old = os.stat(path, follow_symlinks=follow)
         lacking = growth(old, needs) - free_in(os.statvfs(path)) if mode_bits.S_ISREG(old.st_mode) else 0
-    except OSError:  # it is not known
+    except OSError:  # unknown, so try the copy
         return
     if lacking > 0:
         raise no_room(path, lacking)
 
 
 def _chown(where: str | int, st: os.stat_result, follow: bool = True) -> bool:
-    """Give a copy the owner of its source. False: the copy still belongs to this process."""
+    """Give a copy the owner of its source. Return False if the copy still belongs to this process."""
     owner = owner_of(st)
     if owner is None:
         return False
@@ -221,7 +221,7 @@ def _xattrs(where: str | int, follow: bool = True) -> dict[str, bytes]:
 
 @contextmanager
 def naming(path: str) -> Iterator[None]:
-    """Put the path into the error of a call that gets a descriptor only."""
+    """Add the path to an error from a call that takes only a file descriptor."""
     try:
         yield
     except OSError as error:

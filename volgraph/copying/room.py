@@ -1,7 +1,8 @@
-"""Is there room for a file that is to replace another one?
+"""Check that there is enough free space to replace a file.
 
-The old file is emptied first, so that its other names, and programs that have it open, get the new contents. If the
-disk then ran full, neither version would be there. So a copy that cannot fit is refused before. In doubt it is made.
+The old file is truncated and overwritten in place, so that its hard links and open descriptors see the new contents. If
+the disk then filled up, both versions would be lost. So a copy that cannot fit is refused in advance. If in doubt, it
+is attempted.
 """
 
 from __future__ import annotations
@@ -20,33 +21,36 @@ if TYPE_CHECKING:
     from ..status import NodeStatus
 
 BLOCK_BYTES = 512
-"""What stat(2) counts as a block."""
+"""The unit of `st_blocks`."""
 
 
 def bytes_in(st: os.stat_result) -> int:
-    """The room that a copy of this file takes at least. Holes take none."""
+    """Return the minimum space that a copy of this file needs. Holes need none."""
     return min(st.st_size, st.st_blocks * BLOCK_BYTES)
 
 
 def growth(old: os.stat_result, needs: int) -> int:
-    """How many more bytes the new contents take than emptying this file sets free."""
+    """Return how many more bytes the new contents need than truncating `old` frees."""
     return needs - old.st_blocks * BLOCK_BYTES
 
 
 def free_in_volume(space: Space) -> float:
-    """As `free_in`."""
+    """Like `free_in`, for a volume."""
     return (space.bfree if os.geteuid() == 0 else space.bavail) * space.frsize if space.blocks else math.inf
 
 
 def free_in(space: os.statvfs_result) -> float:
-    """What this process may take. A file system that tells no size sets no limit."""
+    """Return the bytes available to this process. A file system that reports no size is unlimited."""
     blocks = space.f_bfree if os.geteuid() == 0 else space.f_bavail
     return blocks * space.f_frsize if space.f_blocks else math.inf
 
 
 def most_for_a_file(node: NodeStatus, holder: str = "") -> float:
-    """A volume tells the space of its smallest copy. But a mirror goes on without a full one while most of its copies
-    have room; of two copies, one is enough. In a unify the file stays on the child `holder`, if that is known."""
+    """Return the most space that one file can use, which may be more than statfs reports.
+
+    A volume reports the space of its smallest replica. But a mirror continues without a full replica while most of its
+    replicas have space; one of two is enough. In a unify, the file stays on the child `holder`, if that is known.
+    """
     if node.behind is not None:
         return most_for_a_file(node.behind, holder)
     children = node.children
@@ -59,6 +63,6 @@ def most_for_a_file(node: NodeStatus, holder: str = "") -> float:
 
 
 def no_room(name: str, lacking: float) -> OSError:
-    """The error for a copy that is refused."""
+    """Return the error for a copy that is refused for lack of space."""
     advice = f"the file that is there is unchanged: make {human(math.ceil(lacking))} of room, and copy again"
     return OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)} ({advice})", name)

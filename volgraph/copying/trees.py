@@ -1,4 +1,4 @@
-"""What a copy needs of each of its two sides. A path is a str; `os.fsdecode` makes one of a name that is not text."""
+"""The interface of a copy's source and target. Paths are str; names that are not text go through `os.fsdecode`."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from typing import Protocol
 from volgraph.graph import Buffer
 
 Identity = tuple[int, int]
-"""st_dev and st_ino of an object. st_dev is 0 in a volume, so no object of a volume is taken for a local one."""
+"""The st_dev and st_ino of an object. st_dev is 0 in a volume, so a volume's object never matches a local one."""
 
 
 CLEAN_UP_SECONDS = 5.0
 """How long a cancelled copy may take to remove an incomplete file and to finish its directories."""
 
 Begun = Callable[[Identity | None], None]
-"""Gets the file that a copy has made; None if the file was there before."""
+"""Called with the identity of a file that the copy created, or with None if the file already existed."""
 
 
 def identity_of(st: os.stat_result) -> Identity:
@@ -25,48 +25,48 @@ def identity_of(st: os.stat_result) -> Identity:
 
 
 class Reader(Protocol):
-    """An open file of the source."""
+    """An open source file."""
 
     async def read(self, size: int, offset: int) -> Buffer:
-        """At most `size` bytes; none at the end of the file."""
+        """Return at most `size` bytes, and none at the end of the file."""
         ...
 
     async def data_after(self, offset: int) -> tuple[int, int] | None:
-        """Where the next data begin and end. None if only a hole follows."""
+        """Return the start and end of the next data range, or None if only a hole follows."""
         ...
 
     async def xattrs(self) -> Mapping[str, bytes]: ...
 
 
 class Writer(Protocol):
-    """A new or emptied file of the target. Until `finish`, only its owner may use a new file."""
+    """A new or truncated target file. Until `finish`, a new file is accessible only to its owner."""
 
     @property
     def bytes_at_once(self) -> int:
-        """To write this much with one call is fastest."""
+        """The most efficient size for one write."""
         ...
 
     async def write(self, data: Buffer, offset: int) -> None: ...
 
     async def finish(self, st: os.stat_result, size: int | None, xattrs: Mapping[str, bytes]) -> None:
-        """Set owner, xattrs, mode and times; also the size, if the file may end in a hole."""
+        """Set owner, xattrs, mode and times. Also set `size` if given, as the file may end in a hole."""
         ...
 
 
 class Tree(Protocol):
-    """One side of a copy. A name that is already taken is EEXIST; only `writing` opens the file that is there."""
+    """The source or target of a copy. Creating a name that exists raises EEXIST, except in `writing`."""
 
     def named(self, path: str) -> str:
-        """How an error names a path of this side."""
+        """Return `path` as it should appear in error messages."""
         ...
 
     def bricks(self) -> frozenset[Identity]:
-        """The local directories in which a volume keeps its data."""
+        """Return the identities of the local directories in which a volume stores its data."""
         ...
 
     @property
     def is_remote(self) -> bool:
-        """Does each step wait for another process?"""
+        """Whether each operation waits for another process."""
         ...
 
     async def stat(self, path: str, follow: bool) -> os.stat_result: ...
@@ -78,20 +78,23 @@ class Tree(Protocol):
     def writing(
         self, path: str, follow: bool, begun: Begun, needs: int = 0, only_new: bool = False, keeps: bool = False
     ) -> AbstractAsyncContextManager[Writer]:
-        """Make a file, or empty the one that is there. `begun` is called as soon as that has happened, also if the
-        caller is cancelled meanwhile. The file that is there stays as it is with ENOSPC, if there is no room for
-        `needs` bytes, and with EEXIST, if the caller wants `only_new` ones. `keeps`: it is not emptied."""
+        """Create a file or truncate the existing one, and open it for writing.
+
+        `begun` is called as soon as that has happened, even if the caller is cancelled meanwhile. An existing file is
+        left unchanged with ENOSPC if there is no space for `needs` bytes, and with EEXIST if `only_new` is true. With
+        `keeps`, it is not truncated.
+        """
         ...
 
     @property
     def whole_max(self) -> int:
-        """How long a file may be that `make_whole` takes. -1: it takes none."""
+        """The maximum file size for `make_whole`, or -1 if that is not supported."""
         ...
 
     async def make_whole(
         self, path: str, follow: bool, st: os.stat_result, contents: Buffer, xattrs: Mapping[str, bytes]
     ) -> bool:
-        """Make a file that gets its name when it is complete. False: this tree cannot, or the name is taken."""
+        """Create a file that gets its name only once complete. Return False if unsupported or the name is taken."""
         ...
 
     async def mkdir(self, path: str) -> None: ...

@@ -1,4 +1,4 @@
-"""A volume as one side of a copy."""
+"""A volume as the source or target of a copy."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class VolumeReader:
     file: File
     size: int
     _end: int = -1
-    """Where the file ends, once a read has come to the end. It saves the last read, which would bring nothing."""
+    """The end of the file, once a read has reached it. This saves the final, empty read."""
 
     async def read(self, size: int, offset: int) -> Buffer:
         if offset == self._end:
@@ -116,12 +116,12 @@ class VolumeTree:
             yield VolumeReader(file, size)
 
     async def _require_bytes(self, gfid: Gfid) -> None:
-        """ENODATA: one copy of a mirror is read alone, and is to hold no bytes of this file."""
+        """Raise ENODATA if the volume is one replica of a mirror, opened alone, and only an arbiter for this file."""
         from volgraph.translators.storage.heal_index import says_it_stands_in
 
         top, counters = self.volume.graph.top, b""
         key = f"trusted.afr.{top.name}"
-        with suppress(OSError):  # no mirror has written it
+        with suppress(OSError):  # the xattr is absent unless a mirror wrote it
             counters = (await top.getxattr(Call(), Loc(gfid), key)).values.get(key, b"") if not top.below else b""
         if says_it_stands_in(counters):
             raise OSError(errno.ENODATA, f"{top.name} has only the name of this file: other copies hold its bytes")
@@ -130,10 +130,13 @@ class VolumeTree:
     async def writing(
         self, path: str, follow: bool, begun: Begun, needs: int = 0, only_new: bool = False, keeps: bool = False
     ) -> AsyncIterator[VolumeWriter]:
-        """A create that has reached a copy cannot be called back. So it runs to its end, even if the caller is
-        cancelled: else an empty file would stay, and look whole."""
+        """Implement `Tree.writing`.
+
+        A create that has reached a replica cannot be recalled, so it runs to completion even if the caller is
+        cancelled. Otherwise an empty file would remain and look complete.
+        """
         top = self.volume.graph.top
-        was_up = top.state is State.UP  # if it goes down meanwhile, only the answer may be lost
+        was_up = top.state is State.UP  # if it goes down meanwhile, the open may succeed and only its reply be lost
         opening = self.volume.graph.tasks.start(self._made_or_emptied(path, follow, needs, only_new, keeps))
         try:
             file, made = await opening
@@ -165,12 +168,12 @@ class VolumeTree:
             return await self.volume._open(path, OVER if keeps else WRITE, PRIVATE, follow), None
 
     async def require_room(self, path: str, follow: bool, needs: int) -> None:
-        """ENOSPC: new contents of this size are known not to fit in place of the file."""
+        """Raise ENOSPC if `needs` bytes are known not to fit in place of the existing file."""
         if (lacking := await self._lacks_room(path, follow, needs)) > 0:
             raise no_room(self.named(path), lacking) from None
 
     async def _lacks_room(self, path: str, follow: bool, needs: int) -> float:
-        """How many bytes are known to be missing if this file gets new contents."""
+        """Return how many bytes are known to be lacking to replace this file; zero or less if none."""
         with suppress(OSError):
             old = await self.stat(path, follow)
             more = growth(old, needs) if mode_bits.S_ISREG(old.st_mode) else 0
@@ -190,7 +193,7 @@ class VolumeTree:
     async def make_whole(
         self, path: str, follow: bool, st: os.stat_result, contents: Buffer, xattrs: Mapping[str, bytes]
     ) -> bool:
-        """Not for a file with set-id bits or an access control list: their order counts (see `_finish`)."""
+        """Implement `Tree.make_whole`, except for set-id bits and ACLs, which must be set in order (see `_finish`)."""
         owner, wanted = owner_of(st), kept(xattrs)
         mode = mode_of(st, owner is not None)
         if mode & ~0o777 or any(not name.startswith("user.") for name in wanted):
@@ -199,7 +202,7 @@ class VolumeTree:
         file = WholeFile(contents, uid, gid, st.st_atime_ns, st.st_mtime_ns)
         try:
             return await self.volume._made_whole(path, file, mode, wanted, follow)
-        except PermissionError:  # the owner or an xattr is refused: the copy is made without it
+        except PermissionError:  # the owner or an xattr was refused: fall back to a copy without it
             return False
 
     async def mkdir(self, path: str) -> None:
@@ -233,14 +236,14 @@ async def _finish(
     st: os.stat_result,
     xattrs: Mapping[str, bytes],
 ) -> None:
-    """First the xattrs, then owner, mode and times. The capabilities come last: a change of owner removes them."""
+    """Set the xattrs, then owner, mode and times. Capabilities come last, as a change of owner removes them."""
     wanted = kept(xattrs)
     capability = wanted.pop(CAPABILITY, None)
     try:
         for name, value in wanted.items():
             with ignoring_refused_xattrs():
                 await set_xattr(name, value)
-    finally:  # also if there is no room for the xattrs
+    finally:  # even if there is no space for the xattrs
         try:
             await set_attributes(_attributes(st, owner_of(st)))
         except PermissionError:
