@@ -1,8 +1,8 @@
-"""Permission checks of storage/posix for a brick that runs as root.
+"""Permission checks for a storage/posix brick that runs as root.
 
-The kernel sees every system call of such a brick as root's, so the brick itself refuses what the kernel would refuse
-the caller. The brick of an ordinary user has that user's objects only, and there the kernel checks. Each function
-returns at once for callers that are never refused (`permission.exempt`).
+The kernel sees all system calls of such a brick as root's, so the brick must enforce the caller's permissions itself.
+An unprivileged brick holds only its own user's objects and leaves the checks to the kernel. Every check is skipped for
+callers that are never refused (`permission.exempt`).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .places import Found, Where, itself
 
 @define
 class Subject:
-    """An object as the rules of `permission` need it: its attributes, and where its access control list is."""
+    """The `permission.Subject` for an object on disk: its stat result, and where to read its ACL."""
 
     brick: Brick
     st: os.stat_result
@@ -34,7 +34,7 @@ class Subject:
 
 
 def exempt(brick: Brick, call: Call) -> bool:
-    """Whether there is nothing to check."""
+    """Return whether the call needs no permission checks."""
     return not brick.privileged or permission.exempt(call)
 
 
@@ -46,17 +46,20 @@ def open_directory(brick: Brick, fd: int) -> Subject:
     return Subject(brick, brick.disk.fstat(fd), itself(fd))
 
 
-# --- names -----------------------------------------------------------------------------------------------------------
+# --- directory entries -----------------------------------------------------------------------------------------------
 
 
 def check_search(brick: Brick, call: Call, parent_fd: int) -> None:
-    """EACCES."""
+    """Raise EACCES unless the caller may search the directory."""
     if not exempt(brick, call):
         permission.check_search(call, open_directory(brick, parent_fd))
 
 
 def check_make(brick: Brick, call: Call, parent_fd: int, name: bytes, kind: int) -> None:
-    """EACCES EPERM. An existing name passes: it is refused later with EEXIST, which takes precedence."""
+    """Raise EACCES or EPERM unless the caller may create the entry.
+
+    An existing name needs only search permission: the fop fails later with EEXIST, which takes precedence.
+    """
     if exempt(brick, call):
         return
     parent = open_directory(brick, parent_fd)
@@ -67,18 +70,18 @@ def check_make(brick: Brick, call: Call, parent_fd: int, name: bytes, kind: int)
 
 
 def made_mode(brick: Brick, call: Call, parent_fd: int, mode: int) -> int:
-    """The mode of a new file."""
+    """Return the mode that a new file gets for this caller."""
     return mode if exempt(brick, call) else permission.made_mode(call, brick.disk.fstat(parent_fd), mode)
 
 
 def check_remove(brick: Brick, call: Call, parent_fd: int, victim: Found) -> None:
-    """EACCES EPERM."""
+    """Raise EACCES or EPERM unless the caller may remove the entry."""
     if not exempt(brick, call):
         permission.check_remove(call, open_directory(brick, parent_fd), victim.st)
 
 
 def check_rename(brick: Brick, call: Call, source: Found, parents: tuple[int, int], replaced: Found | None) -> None:
-    """EACCES EPERM."""
+    """Raise EACCES or EPERM unless the caller may rename the entry."""
     if exempt(brick, call):
         return
     old, new = (open_directory(brick, fd) for fd in parents)
@@ -88,7 +91,7 @@ def check_rename(brick: Brick, call: Call, source: Found, parents: tuple[int, in
 
 
 def check_link(brick: Brick, call: Call, old: Found, parent_fd: int, name: bytes) -> None:
-    """EACCES EPERM."""
+    """Raise EACCES or EPERM unless the caller may create the hard link."""
     if exempt(brick, call):
         return
     parent = open_directory(brick, parent_fd)
@@ -108,27 +111,30 @@ def _is_there(brick: Brick, parent_fd: int, name: bytes) -> bool:
 
 
 def check_access(brick: Brick, call: Call, found: Found, wanted: int) -> None:
-    """EACCES."""
+    """Raise EACCES unless the caller has the `wanted` permissions."""
     if not exempt(brick, call):
         permission.check_access(call, found_object(brick, found), wanted)
 
 
 def check_open(brick: Brick, call: Call, found: Found, flags: int) -> None:
-    """EACCES EPERM. An object that no caller could open with these flags passes: the open itself refuses it."""
+    """Raise EACCES or EPERM unless the caller may open the object with `flags`.
+
+    An object that no caller could open with these flags passes, because the open itself rejects it.
+    """
     opens = found.is_file or (found.is_dir and not flags & (os.O_WRONLY | os.O_RDWR))
     if opens and not exempt(brick, call):
         permission.check_open(call, found_object(brick, found), flags)
 
 
 def check_anonymous(brick: Brick, call: Call, found: Found, flags: int) -> None:
-    """EACCES."""
+    """Raise EACCES unless the caller may use the object through an anonymous fd."""
     opens = found.is_file or (found.is_dir and not flags & (os.O_WRONLY | os.O_RDWR))
     if opens and not exempt(brick, call):
         permission.check_anonymous(call, found_object(brick, found), flags)
 
 
 def drop_set_id(brick: Brick, call: Call, fd: int) -> None:
-    """Take set-user-id from a file that an ordinary caller is about to write."""
+    """Clear the set-id bits of a file that an unprivileged caller is about to write."""
     if exempt(brick, call):
         return
     st = brick.disk.fstat(fd)
@@ -143,24 +149,24 @@ def drop_set_id(brick: Brick, call: Call, fd: int) -> None:
 def check_attributes(
     brick: Brick, call: Call, object: Subject, new: NewAttributes, now_ns: int, opened: bool
 ) -> NewAttributes:
-    """Return the attributes that are left to change. EACCES EPERM."""
+    """Return the attributes to apply for this caller, or raise EACCES or EPERM."""
     return new if exempt(brick, call) else permission.check_attributes(call, object, new, now_ns, opened)
 
 
 def check_get_xattr(brick: Brick, call: Call, at: Where, name: str) -> None:
-    """ENODATA EACCES."""
+    """Raise ENODATA or EACCES unless the caller may read the xattr."""
     if not exempt(brick, call):
         permission.check_get_xattr(call, object_at(brick, at), name)
 
 
 def check_set_xattrs(brick: Brick, call: Call, at: Where, names: Iterable[str]) -> None:
-    """EACCES EPERM."""
+    """Raise EACCES or EPERM unless the caller may set or remove the xattrs."""
     if not exempt(brick, call):
         permission.check_set_xattr(call, object_at(brick, at), names)
 
 
 def drop_set_gid(brick: Brick, call: Call, at: Where) -> None:
-    """Take set-group-id from a file whose access control list an ordinary caller has set, where the kernel would."""
+    """Clear set-group-id after an unprivileged caller has set an ACL, in the cases where the kernel would."""
     if exempt(brick, call):
         return
     st = object_at(brick, at).st
@@ -170,7 +176,7 @@ def drop_set_gid(brick: Brick, call: Call, at: Where) -> None:
 
 
 def check_xattrop(brick: Brick, call: Call, at: Where, names: Iterable[str]) -> None:
-    """EACCES EPERM."""
+    """Raise EACCES or EPERM unless the caller may apply an xattrop to these keys."""
     if not exempt(brick, call):
         permission.check_xattrop(call, object_at(brick, at), names)
 
@@ -178,7 +184,7 @@ def check_xattrop(brick: Brick, call: Call, at: Where, names: Iterable[str]) -> 
 def visible_xattrs(
     brick: Brick, call: Call, at: Where, xattrs: dict[str, bytes], by_name: bool = False
 ) -> dict[str, bytes]:
-    """The attributes that the caller may see."""
+    """Return the subset of `xattrs` that the caller may see."""
     if exempt(brick, call) or not xattrs:
         return xattrs
     object = object_at(brick, at)
@@ -190,7 +196,7 @@ def may_read(brick: Brick, call: Call, at: Where) -> bool:
 
 
 def may_search(brick: Brick, call: Call, fd: int) -> bool:
-    """Whether a listing may tell more than names: that takes the right to search the directory."""
+    """Return whether the caller may search the directory. Without that permission a listing shows only names."""
     return exempt(brick, call) or permission.allows(call, open_directory(brick, fd), permission.SEARCH)
 
 

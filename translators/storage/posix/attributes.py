@@ -1,4 +1,4 @@
-"""storage/posix: attributes of objects."""
+"""The attribute fops of storage/posix."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from .xdata import XdataAnswers
 
 @define(eq=False)
 class AttributeFops:
-    """The fops of `Posix` on attributes."""
+    """The fops of `Posix` that read and set attributes."""
 
     node: PosixLife
     objects: Objects
@@ -60,7 +60,7 @@ class AttributeFops:
         return ReadyReply(Attributes(iatt, self.xdata.about(call, iatt, slot.fd) if call.xdata else None))
 
     def access(self, call: Call, loc: Loc, mask: int) -> ReadyReply[Acknowledged]:
-        """Checks the caller's identity against the mode and the access control list. EACCES EROFS."""
+        """Check the caller's credentials against the mode and the ACL. Raises EACCES or EROFS."""
         if not 0 <= mask <= 7:
             raise fail(errno.EINVAL, mask)
         found = self.objects.found(loc)
@@ -97,7 +97,7 @@ class AttributeFops:
         )
 
     def setattr(self, call: Call, loc: Loc, new: NewAttributes) -> ReadyReply[Changed]:
-        """The mode of a symlink, and any ctime, cannot be set: they are ignored."""
+        """Set attributes. A ctime and the mode of a symlink cannot be set, and are ignored."""
         check_attributes(new)
         found = self.objects.found(loc)
         if call.uid:
@@ -131,7 +131,10 @@ class AttributeFops:
         return ReadyReply(Changed(pre, self.objects.iatt_of(slot)) if call.attributes else Changed())
 
     def _stamping(self, call: Call, iatt: Iatt, at: Where, new: NewAttributes) -> AbstractContextManager[None]:
-        """Setting the atime alone also writes the mtime, because one system call sets both."""
+        """Return a context that stamps the file if its times change.
+
+        Setting only the atime also writes the mtime, because one system call sets both.
+        """
         if not iatt.is_file or (new.mtime_ns is None and new.atime_ns is None):
             return nullcontext()
         return self.node.brick.stamps.setting_mtime(call, iatt.gfid, at)
@@ -151,7 +154,7 @@ class AttributeFops:
         return ReadyReply(Changed(found.iatt, Iatt(found.gfid, st, found.hidden)))
 
     def _change(self, dir_fd: int, name: bytes, st: os.stat_result, new: NewAttributes) -> None:
-        """Sets the owner before the mode, because a new owner takes away set-user-id."""
+        """Apply the new attributes. The owner is set before the mode, because chown clears set-user-id."""
         with _no_news(st, new):
             if new.uid is not None or new.gid is not None:
                 self.node.disk.chown(name, *_owner(st, new), dir_fd=dir_fd, follow_symlinks=False)
@@ -187,10 +190,10 @@ def _owner(st: os.stat_result, new: NewAttributes) -> tuple[int, int]:
 
 @contextmanager
 def _no_news(st: os.stat_result, new: NewAttributes) -> Iterator[None]:
-    """Ignore a refusal if the object has this owner already. An ordinary user may not set the owner of another user's
-    object, not even to what it is.
+    """Suppress a `PermissionError` from chown if the owner and group would not change.
 
-    The call is made all the same: on the user's own object it takes away set-user-id.
+    An unprivileged user may not chown another user's object, even to its current owner. The call is still made, because
+    on the user's own object it clears set-user-id.
     """
     try:
         yield

@@ -1,4 +1,4 @@
-"""`Brick`: an opened brick directory. It finds objects by name and by gfid, and repairs their handles."""
+"""An open brick directory: resolves objects by name and by gfid, and repairs their handles."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ from .stamp_table import StampTable
 from .unsynced_handles import UnsyncedHandles
 
 UNLINKED = b"unlink"
-"""The folder of files that have no name any more and are still open, by gfid."""
+"""The directory that holds unlinked files that are still open, named by gfid."""
 LANDFILL = b"landfill"
-"""The folder of directories that are being removed with their contents."""
+"""The directory that holds trees while they are being removed."""
 
 INODES_MAX = 1 << 16
-"""How many gfids are remembered by inode number."""
+"""The size limit of the cache from inode number to gfid."""
 UNCLEANED_MAX = 1 << 10
-"""How many failed clean-ups are remembered. The sweep after the next start finds the rest."""
+"""The maximum number of failed cleanups kept for a retry. The sweep after the next start finds the rest."""
 
 LINK_REFUSED = frozenset((errno.EPERM, errno.EACCES, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, errno.EXDEV))
 _OF_A_MOUNT = frozenset((errno.ENOTCONN, errno.ESTALE, errno.EHOSTDOWN, errno.EACCES))
@@ -50,11 +50,13 @@ _NO_ACL = frozenset((errno.ENODATA, errno.EOPNOTSUPP))
 
 @define(eq=False)
 class Brick:
-    """An opened brick directory; `fd` is its `.glusterfs` directory.
+    """An open brick directory.
 
-    `links`: hard links work here, so a file's handle is made before its name. `privileged`: the brick runs as root, and
-    new objects belong to the caller; in an ordinary user's brick they belong to that user. `read_only`: why the brick
-    takes no changes, or "".
+    - `fd`: its `.glusterfs` directory.
+    - `links`: hard links work here, so a file's handle is created before its name.
+    - `privileged`: the brick runs as root, and new objects belong to the caller. In an unprivileged brick they belong
+      to the brick's user.
+    - `read_only`: the reason why the brick is read-only, or "".
     """
 
     disk: Disk
@@ -77,17 +79,20 @@ class Brick:
     directories: Directories = field(init=False)
     moved: MovedDirectories = field(init=False)
     opens: dict[Gfid, int] = field(factory=dict, init=False)
-    """How many open files each object has."""
+    """The open count of each file."""
     unlinked: set[Gfid] = field(factory=set, init=False)
-    """The open files that have no name any more."""
+    """The files that are unlinked but still open."""
     unsynced_handles: UnsyncedHandles = field(factory=UnsyncedHandles, init=False)
     when_astray: Callable[[], None] = field(default=lambda: None, init=False)
-    """Called when a fop finds that the brick's own directory was removed or moved, or that its disk may have died."""
+    """Called when a fop finds that the brick directory was removed or moved, or that its disk may have failed."""
     _uncleaned: dict[Gfid, Found] = field(factory=dict, init=False)
-    """Objects without a name whose clean-up failed."""
+    """Unlinked objects whose cleanup failed."""
     _gfids: dict[int, Gfid] = field(factory=dict, init=False)
-    """The gfids of files by inode number. As long as the handle is there, the number cannot belong to another file. So
-    an entry goes before the handle does, and all go once a handle is missing that another program has removed."""
+    """A cache of file gfids by inode number.
+
+    The inode number cannot be reused while the file's handle exists. An entry is therefore dropped before its handle is
+    removed, and the whole cache is cleared when a handle turns out to have been removed out of band.
+    """
 
     def __attrs_post_init__(self) -> None:
         self.spare_room = SpareRoom(self.disk, self.fd, self.metadata.make_room)
@@ -99,8 +104,8 @@ class Brick:
         self.moved = MovedDirectories(self)
 
     def close(self) -> None:
-        """Give the directory back. Callers close their own descriptors first."""
-        with ExitStack() as last:  # each runs, even if another one fails
+        """Close the brick and release its lock. Callers must close their own descriptors first."""
+        with ExitStack() as last:  # every callback runs, even if another one fails
             for close in (self.root_fd, self.fd):
                 last.callback(self.disk.close, close)
             last.callback(self.owner.release)
@@ -109,16 +114,16 @@ class Brick:
             last.callback(self.last_equal.close)
             last.callback(self._clean_up_left)
 
-    # --- from a gfid to the object -----------------------------------------------------------------------------------
+    # --- resolution by gfid ------------------------------------------------------------------------------------------
 
     def find(self, gfid: Gfid) -> Found:
-        """Find an object by gfid. ESTALE there is none; EINVAL the null gfid."""
+        """Find an object by gfid. Raises ESTALE if it does not exist, and EINVAL for the null gfid."""
         fd = self.directories.known(gfid)
         if fd is not None:
             st = self.disk.fstat(fd)
             if st.st_nlink:
                 return Found(gfid, fd, itself(fd), st, readable=self.directories.readable(fd))
-            self.directories.drop(gfid)  # removed by another program
+            self.directories.drop(gfid)  # removed out of band
             self.check_root()
             raise fail(errno.ESTALE, gfid.text)
         handle = handle_name(gfid)
@@ -131,17 +136,20 @@ class Brick:
         if st.st_nlink > 1:
             return Found(gfid, self.fd, handle, st, 1)
         if not is_symlink_alone(st):
-            raise fail(errno.ESTALE, gfid.text)  # only the handle is left: another program removed the last name
+            raise fail(errno.ESTALE, gfid.text)  # only the handle is left: the last name was removed out of band
         fd = self.directory(gfid)
         return Found(gfid, fd, itself(fd), self.disk.fstat(fd), readable=self.directories.readable(fd))
 
     def check_place(self, gfid: Gfid) -> None:
-        """Give up an open directory that a person has taken away. Its descriptor follows it anywhere: without this
-        check, the volume would go on reading and writing there."""
+        """Evict a cached directory that was moved away out of band.
+
+        A descriptor follows its directory anywhere, so without this check the volume would keep reading and writing at
+        the new location.
+        """
         fd = self.directories.known(gfid)
         if fd is None or gfid == ROOT_GFID:
             return
-        with suppress(OSError):  # the kernel tells no path of more than 4096 bytes; and see `_has_left`
+        with suppress(OSError):  # readlink fails for paths over 4096 bytes, and `_has_left` may raise ENOENT
             now = self.disk.readlink(link_to(fd))
             if now != self.directories.paths.get(gfid):
                 if self._has_left(gfid, fd, now):
@@ -150,13 +158,14 @@ class Brick:
                     self.directories.paths[gfid] = now
 
     def _has_left(self, gfid: Gfid, fd: int, now: bytes) -> bool:
-        """For a directory that is `now` at this path. There are these cases:
+        """Return whether an open directory, whose current path is `now`, must be evicted.
 
-        1. Its handle leads there, or it was removed: no.
-        2. It is outside the brick: yes. So it is after any move on a brick with a sidecar, which goes by names.
-        3. It was moved within the brick: yes, if something has taken its place. That may be a copy of it.
+        1. Its handle leads to that path, or it was removed: no.
+        2. It is outside the brick: yes. The same holds after any move on a sidecar brick, which identifies directories
+           by name.
+        3. It was moved within the brick: yes if another object, possibly a copy of it, is at its old path.
 
-        ENOENT: its place is still free. A copy may come later, so the caller must ask again next time.
+        Raises ENOENT if the old path is still free. A copy may appear later, so the caller must check again next time.
         """
         root, path = self.disk.readlink(link_to(self.root_fd)).rstrip(b"/"), self.handles.path(gfid)
         if path is None or now == root + path or not self.disk.fstat(fd).st_nlink:
@@ -167,13 +176,13 @@ class Brick:
         return True
 
     def find_nameless(self, gfid: Gfid) -> Found | None:
-        """A file of which only the handle is left: another program has removed its last name."""
+        """Return a file that has a handle but no name, as after an out-of-band removal of its last name, or None."""
         st = self.handles.stat(gfid)
         is_file = st is not None and st.st_nlink == 1 and mode_bits.S_ISREG(st.st_mode)
         return Found(gfid, self.fd, handle_name(gfid), st, 1) if st is not None and is_file else None
 
     def has(self, gfid: Gfid) -> bool:
-        """Is there still such an object? After any other error it counts as there."""
+        """Return whether the object exists. Errors other than ESTALE and ENOENT count as yes."""
         try:
             self.find(gfid)
         except OSError as error:
@@ -183,7 +192,7 @@ class Brick:
     def _find_without_handle(self, gfid: Gfid) -> Found:
         if gfid == NULL_GFID:
             raise fail(errno.EINVAL, "the null gfid")
-        self._gfids.clear()  # so that the next lookup of its name makes the handle again
+        self._gfids.clear()  # so that the next lookup by name recreates the handle
         for parent, name in self.metadata.places_of(gfid):
             if parent != gfid:
                 try:
@@ -197,8 +206,10 @@ class Brick:
         raise fail(errno.ESTALE, gfid.text)
 
     def directory(self, gfid: Gfid) -> int:
-        """An open descriptor of a directory, to be used at once and not closed. ESTALE; ENOTDIR; EINVAL the null
-        gfid."""
+        """Return a cached descriptor of a directory. Use it immediately and do not close it.
+
+        Raises ESTALE, ENOTDIR, or EINVAL for the null gfid.
+        """
         fd = self.directories.known(gfid)
         if fd is not None:
             return fd
@@ -236,11 +247,13 @@ class Brick:
         self.directories.add(gfid, fd)
         return fd
 
-    # --- from a name to the object -----------------------------------------------------------------------------------
+    # --- resolution by name ------------------------------------------------------------------------------------------
 
     def find_and_repair(self, parent: Gfid, dir_fd: int, name: bytes) -> Found:
-        """Find the object at a name, and repair its handle if that does not lead to it. ENOENT; EXDEV another file
-        system is mounted there."""
+        """Find the object at a name, and repair its handle if the handle does not lead to it.
+
+        Raises ENOENT, or EXDEV if another file system is mounted there.
+        """
         try:
             st = self.disk.stat(name, dir_fd=dir_fd, follow_symlinks=False)
         except FileNotFoundError:
@@ -281,8 +294,10 @@ class Brick:
         return found
 
     def file_at(self, parent: Gfid, name: bytes, gfid: Gfid) -> Iatt | None:
-        """The attributes of a file that is expected at a name, if its handle shows that it stands there. That saves
-        reading its gfid. None: a lookup has to tell what is there."""
+        """Return the attributes of the file at a name if its handle proves that it has `gfid`.
+
+        This avoids reading the stored gfid. None means that a full lookup is needed.
+        """
         try:
             st = self.disk.stat(name, dir_fd=self.directory(parent), follow_symlinks=False)
             if st.st_dev != self.device:
@@ -303,28 +318,30 @@ class Brick:
         return False
 
     def _of_one_object(self, error: OSError, subject: str) -> OSError:
-        """The error for an object that the disk cannot look at. Some file systems say EIO of a single damaged one. If
-        the whole disk fails, the health check finds that out."""
+        """Translate an error from accessing one object: EIO becomes EUCLEAN.
+
+        Some file systems return EIO for a single damaged object. The health check detects a failure of the whole disk.
+        """
         return fail(errno.EUCLEAN, subject) if error.errno == errno.EIO else error
 
     def check_root(self) -> None:
-        """Something is missing: is it because the whole brick was removed?"""
+        """Call `when_astray` if the brick directory itself was removed. Used when an object is missing."""
         if not self.disk.fstat(self.root_fd).st_nlink:
             self.when_astray()
 
     def learn(self, gfid: Gfid, st: os.stat_result) -> None:
-        """Remember the gfid of a file that has a handle."""
+        """Cache the gfid of a file that has a handle."""
         if len(self._gfids) >= INODES_MAX:
             self._gfids.clear()
         self._gfids[st.st_ino] = gfid
 
     def remove_handle(self, gfid: Gfid, st: os.stat_result) -> None:
-        """Remove the handle of a file. `st`: the attributes of the file."""
+        """Remove the handle of a file, whose stat result is `st`."""
         self._gfids.pop(st.st_ino, None)
         self.handles.remove(gfid)
 
     def remembered(self, st: os.stat_result) -> Gfid | None:
-        """The gfid of a file that was learnt and still has its handle."""
+        """Return the cached gfid of a file that still has its handle, or None."""
         gfid = self._gfids.get(st.st_ino)
         if gfid is None or (st.st_nlink > 1 and not mode_bits.S_ISDIR(st.st_mode)):  # the other link is the handle
             return gfid
@@ -332,15 +349,17 @@ class Brick:
         return None
 
     def find_if_there(self, parent: Gfid, dir_fd: int, name: bytes) -> Found | None:
-        """As `find_and_repair`; None if there is no such name."""
+        """Like `find_and_repair`, but return None if the name does not exist."""
         try:
             return self.find_and_repair(parent, dir_fd, name)
         except FileNotFoundError:
             return None
 
     def _has_name_elsewhere(self, gfid: Gfid, st: os.stat_result) -> bool:
-        """Whether an object without a handle has this gfid under another name: the sidecar knows only one of its
-        names."""
+        """Return whether an object without a handle has this gfid under another name.
+
+        The sidecar records only one of an object's names.
+        """
         for parent, name in self.metadata.places_of(gfid):
             with suppress(OSError):
                 other = self.disk.stat(name, dir_fd=self.directory(parent), follow_symlinks=False)
@@ -349,16 +368,18 @@ class Brick:
         return False
 
     def _gfid_in_use(self, gfid: Gfid, handle: os.stat_result) -> bool:
-        """Whether another object owns the gfid. The one at hand is then a copy, made together with its attributes."""
+        """Return whether another object owns the gfid. If so, the one at hand was copied together with its xattrs."""
         return gfid in self.opens or handle.st_nlink > 1 or is_symlink_alone(handle)
 
     def _directory_handle_repaired(self, gfid: Gfid, found: Found, parent: Gfid) -> bool:
-        """Make the handle of a directory lead to this place. False if the gfid belongs to another existing
-        directory."""
+        """Point a directory's handle at the location where it was found.
+
+        Return False if the gfid belongs to another existing directory.
+        """
         place, former = (parent, found.name), self.handles.place(gfid)
         opened = self.directories.known(gfid)
         if opened is not None and (former != place or self.disk.fstat(opened).st_ino != found.st.st_ino):
-            self.directories.give_up(gfid)  # a person may have moved it, and put a copy in its place
+            self.directories.give_up(gfid)  # it may have been moved out of band and replaced by a copy
         if former == place:
             self.directories.stands(gfid, place, found.st)
             return True
@@ -382,7 +403,7 @@ class Brick:
         return self.handles.place(directory) == (ROOT_GFID, b"lost+found")
 
     def _give_handle(self, gfid: Gfid, found: Found) -> None:
-        """Link an object's handle to it. Where links are refused, the sidecar knows the place."""
+        """Create an object's handle as a hard link. Where links are refused, the sidecar provides the location."""
         try:
             self.spare_room.lend(partial(self.handles.link, gfid, found.dir_fd, found.name))
         except OSError as error:
@@ -394,13 +415,15 @@ class Brick:
         found.st = self.disk.stat(found.name, dir_fd=found.dir_fd, follow_symlinks=False)
 
     def _handle_made(self, parent: Gfid, gfid: Gfid, found: Found) -> None:
-        """The object had no handle until now. A healer may have taken it for removed, and dropped it from the heal
-        index: list it again."""
+        """Queue a new handle for syncing, and restore the object's heal index entries.
+
+        While the handle was missing, a healer may have considered the object removed and dropped it from the index.
+        """
         self.unsynced_handles.named(parent, gfid)
         self.marks.relist(gfid, found.where)
 
     def adopt(self, found: Found, parent: Gfid, gfid: Gfid) -> bool:
-        """Give an object without a gfid the requested one. False if another object has that gfid."""
+        """Assign `gfid` to an object that has none. Return False if another object has that gfid."""
         if not self.gfid_is_free(gfid):
             return False
         place = (parent, found.name)
@@ -414,7 +437,7 @@ class Brick:
         return True
 
     def gfid_is_free(self, gfid: Gfid) -> bool:
-        """Whether no object has this gfid. Removes a handle or a sidecar row that a crash left of a removed object."""
+        """Return whether no object has this gfid. Removes any handle or sidecar row that a crash left behind."""
         if self._uncleaned:
             self._clean_up_left()
         if gfid in self.unlinked:
@@ -432,18 +455,19 @@ class Brick:
         return False
 
     def gfid_seems_free(self, gfid: Gfid) -> bool:
-        """As `gfid_is_free`, without a look at the handle: the caller is about to make the handle, and learns then if
-        there is one."""
+        """Like `gfid_is_free`, but do not check for a handle.
+
+        The caller is about to create the handle, and will find out then whether one exists.
+        """
         return gfid not in self.unlinked and not self._uncleaned and not self.metadata.places_of(gfid)
 
     # --- removed objects ---------------------------------------------------------------------------------------------
 
     def clean_up(self, found: Found) -> None:
-        """Remove what belongs to an object whose last name is gone; for an open file, most of that happens at its
-        close.
+        """Remove the handle and metadata of an object whose last name is gone.
 
-        The removal of the name cannot be undone. So if the clean-up fails, remember the object, and retry at the next
-        removal.
+        For an open file, most of this is deferred until it is closed. The removal of the name cannot be undone, so a
+        failed cleanup is recorded and retried at the next removal.
         """
         if found.gfid == NULL_GFID:
             return
@@ -484,7 +508,7 @@ class Brick:
         self.index.drop(INDEXES, gfid)
         self.missed.removed(gfid)
         self.directories.drop(gfid)
-        self._gfids.clear()  # its inode number is not known here
+        self._gfids.clear()  # the object's inode number is not known here
         self.handles.remove(gfid)
         self.metadata.forget(gfid)
 
@@ -500,14 +524,14 @@ class Brick:
         self.marks.closed(gfid)
         if gfid in self.unlinked:
             self.unlinked.remove(gfid)
-            self.metadata.forget(gfid)  # before the unlink: the next start repeats both as long as the file is there
+            self.metadata.forget(gfid)  # before the unlink: while the file exists, the next start redoes both steps
             with suppress(FileNotFoundError):
                 self.disk.unlink(unlinked_name(gfid), dir_fd=self.fd)
 
     # --- attributes --------------------------------------------------------------------------------------------------
 
     def chmod(self, dir_fd: int, name: bytes, mode: int) -> None:
-        """Change the mode of an object, never through a symlink: the object is opened first, without following."""
+        """Change an object's mode without following a symlink, by opening it with O_NOFOLLOW first."""
         fd = self.disk.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=dir_fd)
         try:
             self.disk.chmod(b"/proc/self/fd/%d" % fd, mode)
@@ -515,7 +539,7 @@ class Brick:
             self.disk.close(fd)
 
     def inherits_acl(self, dir_fd: int) -> bool:
-        """Whether a directory has a default ACL. Only the kernel can pass that on to new objects."""
+        """Return whether a directory has a default ACL, which only the kernel can apply to new objects."""
         at = dir_fd if self.directories.readable(dir_fd) else itself(dir_fd)
         try:
             self.disk.getxattr(at, "system.posix_acl_default")
@@ -531,5 +555,5 @@ def unlinked_name(gfid: Gfid) -> bytes:
 
 
 def new_name(gfid: Gfid) -> bytes:
-    """Where a directory is made before it is moved to its place."""
+    """Return the staging path where a directory is created before it is renamed into place."""
     return NEW + b"/" + gfid.text.encode()

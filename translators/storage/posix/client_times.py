@@ -1,5 +1,4 @@
-"""storage/posix on a brick whose objects have times of GlusterFS clients (times.py): each fop updates and returns
-them."""
+"""Fop wrappers that update and return the timestamps of GlusterFS clients (`KeptTimes`)."""
 
 from __future__ import annotations
 
@@ -39,39 +38,39 @@ READERS = frozenset(("open", "opendir", "readv"))
 
 @define(eq=False)
 class ClientTimes:
-    """Keeps the times of clients, on a brick that has them."""
+    """Maintains client timestamps on a brick that stores them."""
 
     node: PosixLife
     objects: Objects
     _times: KeptTimes | None = field(init=False, default=None, repr=False)
     _times_brick: Brick | None = field(init=False, default=None, repr=False)
-    """The brick that `_times` was made for, whether or not it has such times."""
+    """The brick for which `_times` was determined, whether or not it stores client timestamps."""
     _keeps: bool = field(init=False, default=False, repr=False)
 
     def may_exist(self) -> bool:
-        """Whether the brick may have such times. Touches the disk."""
+        """Return whether the brick may store client timestamps. Accesses the disk."""
         try:
             self.node.seams.blocking.disk.getxattr(self.node.directory, KEY)
         except OSError as error:
-            return error.errno not in _NEVER_BORNE  # the directory may come later: each fop will look
+            return error.errno not in _NEVER_BORNE  # the directory may appear later, so each fop must check
         return True
 
     def keeping(self, fops: FopTable) -> FopTable:
-        """The same fops, which also update and return the times of clients."""
+        """Wrap `fops` so that they also update and return client timestamps."""
         self._keeps = True
         return {name: partial(self._run, name, fop) for name, fop in fops.items()}
 
     def known_of(self, brick: Brick) -> bool:
-        """Is it known by now whether the brick has such times?"""
+        """Return whether it is known yet if `brick` stores client timestamps."""
         return not self._keeps or brick is self._times_brick
 
     @property
     def never_existed(self) -> bool:
-        """True if it is known that the brick has no such times."""
+        """Whether the brick is known to store no client timestamps."""
         return not self._keeps or (self._times is None and self._times_brick is not None)
 
     def shown(self, iatt: Iatt) -> Iatt:
-        """Attributes as callers are told them."""
+        """Return the attributes as callers see them, with any client timestamps applied."""
         return iatt if self._times is None else self._times.shown(iatt)
 
     def _run(self, name: str, fop: Callable[..., Awaitable[R]], call: Call, *args: Any, **kwargs: Any) -> Any:
@@ -101,7 +100,7 @@ class ClientTimes:
     def _finish(
         self, times: KeptTimes, name: str, call: Call, args: tuple[Any, ...], objects: list[Gfid], reply: R
     ) -> R:
-        """After a fop: update the times, and put them into the reply."""
+        """Update the timestamps after a fop, and put them into its reply."""
         if isinstance(reply, Made | Renamed):
             objects = [reply.iatt.gfid]
         made = name in MAKERS and objects == [call.asked("gfid-req")]
@@ -112,7 +111,7 @@ class ClientTimes:
             if call.stamp_flags & Stamp.ATIME:
                 for gfid in objects:
                     times.was_read(gfid, call.stamp_ns)
-        elif made or name not in MAKERS:  # a create that has found the file only opens it
+        elif made or name not in MAKERS:  # a create of an existing file only opens it
             self._stamp(times, name, call, args, objects)
         put_times(times, reply, before=False)
         if isinstance(reply, Entries):
@@ -121,10 +120,10 @@ class ClientTimes:
         return reply
 
     def _stamp(self, times: KeptTimes, name: str, call: Call, args: tuple[Any, ...], objects: list[Gfid]) -> None:
-        """Set the times that the stamp of the call says.
+        """Set the timestamps that the call's stamp flags select.
 
-        Clients that know nothing of such times send no stamp, and their changes would never show. So their calls are
-        stamped here. Calls of healers are not: a healer sets the times itself.
+        Clients without support for these timestamps send no stamp, and their changes would never be visible, so their
+        calls are stamped with the brick's clock. Healers are the exception, because they set the times themselves.
         """
         flags, now = call.stamp_flags, call.stamp_ns
         if flags:
@@ -148,7 +147,10 @@ class ClientTimes:
                     times.was_set(gfid, new.mtime_ns is not None, new.atime_ns is not None)
 
     def _acted_on(self, name: str, args: tuple[Any, ...]) -> list[Gfid]:
-        """The objects that a fop acts on, if its reply may not tell. Of two files the last one, which is written."""
+        """Return the objects that a fop acts on, unless its reply always names them.
+
+        If the fop takes two files, return the last, which is the one written.
+        """
         if name in MAKERS or name in ("link", "rename") or (name not in OF_OBJECT and name not in READERS):
             return []
         target = next((arg for arg in reversed(args) if isinstance(arg, Loc | Fd)), None)

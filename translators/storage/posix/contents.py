@@ -1,7 +1,7 @@
-"""storage/posix: contents of files.
+"""The data fops of storage/posix.
 
-What the page cache can answer is done at once. What waits for the disk runs on the brick's own threads, with a
-descriptor of its own, so that a release meanwhile does no harm.
+Operations that the page cache can serve run inline. Those that wait for the disk run on the brick's threads with a
+duplicated descriptor, so a concurrent release is safe.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from .xdata import XdataAnswers
 R = TypeVar("R")
 
 READ_MAX = 16 << 20
-"""The most that one readv returns. A longer read is cut short, and `end` stays false."""
+"""The maximum size of one readv. A longer request gets a short read, and `end` stays false."""
 
 _SEEK = {SEEK_DATA: os.SEEK_DATA, SEEK_HOLE: os.SEEK_HOLE}
 
@@ -66,7 +66,7 @@ class ContentFops:
     xdata: XdataAnswers
 
     _cached_only: int = field(init=False, default=getattr(os, "RWF_NOWAIT", 0), repr=False)
-    """The flag of a read that must not wait; 0 if the file system or Python does not know it."""
+    """The flag for a non-blocking read, or 0 if the file system or Python does not support it."""
     _buffers: Buffers = field(init=False, factory=Buffers, repr=False)
     gathered: GatheredSyncs = field(init=False, repr=False)
 
@@ -94,7 +94,7 @@ class ContentFops:
         if slot is None:
             with self.objects.anonymous(call, fd, os.O_RDONLY) as slot:
                 return self.readv(call, Fd(fd.gfid, slots={node: slot}), size, offset)
-        if size < 0 or not 0 <= offset <= OFFSET_MAX:  # preadv2 takes -1 for the position of the descriptor
+        if size < 0 or not 0 <= offset <= OFFSET_MAX:  # to preadv2, -1 means the current file position
             raise fail(errno.EINVAL, f"{size} bytes at {offset}")
         if size > READ_MAX:
             size = READ_MAX
@@ -116,7 +116,7 @@ class ContentFops:
         st = disk.fstat(slot.fd)
         end = offset + count >= st.st_size
         if count < size:
-            if count < 0 or not end:  # some of it is not in memory
+            if count < 0 or not end:  # part of the range is not cached
                 return node.on_thread(slot, _read_cold, disk, slot.gfid, slot.hidden, size, offset)
             del buffer[count:]
         return ReadyReply(lazy_replies.Data(buffer, slot, st, end) if call.attributes else Data(buffer, None, end))
@@ -124,8 +124,10 @@ class ContentFops:
     # --- writing -----------------------------------------------------------------------------------------------------
 
     def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Awaitable[Written]:
-        """`flags` count for this write as if the file had been opened with them. On an O_APPEND descriptor the kernel
-        appends atomically, whatever the offset."""
+        """Write `data`. `flags` apply to this write as if the file had been opened with them.
+
+        On an O_APPEND descriptor the kernel ignores the offset and appends atomically.
+        """
         if not 0 <= offset <= OFFSET_MAX:
             raise fail(errno.EINVAL, f"offset {offset}")
         node = self.node
@@ -158,8 +160,11 @@ class ContentFops:
         return ReadyReply(written)
 
     def _answers_before(self, call: Call, asked: Xdata, slot: OpenFile, offset: int) -> Xdata | None:
-        """Answer the xdata of a write as of the time before it. An afr asks of every write only whether it appends: the
-        size alone is found faster than all attributes."""
+        """Return the reply xdata for a write, based on the state before it.
+
+        On most writes afr asks only whether the write appends. That needs just the size, which is cheaper to get than
+        all attributes.
+        """
         answers: dict[str, Any] = {}
         if len(asked) > 1 or APPEND_KEY not in asked:
             answers |= self.xdata.about(call, self.objects.iatt_of(slot), slot.fd) or {}
@@ -170,7 +175,7 @@ class ContentFops:
         return answers or None
 
     def _write_rest(self, descriptor: int, data: Buffer, offset: int, done: int) -> int:
-        """Go on after a short write, and return how many more bytes were written, also if an error ends it."""
+        """Continue after a short write. Return the number of additional bytes written, even if an error stops it."""
         view = memoryview(data)
         start = done
         while done < len(view):
@@ -197,8 +202,10 @@ class ContentFops:
         return self._synced(call, slot, datasync)
 
     def _marks_synced(self) -> Awaitable[Changed]:
-        """File systems write the changes of attributes to their journal in order. Only metadata apart from the files
-        must be synced."""
+        """Make earlier xattr changes durable no later than subsequent writes.
+
+        File systems journal xattr changes in order, so only a sidecar needs an explicit sync.
+        """
         node, metadata = self.node, self.node.brick.metadata
         if metadata.apart and not node.works_apart:
             return node.run_on_worker(_sync_metadata, metadata)
@@ -226,7 +233,7 @@ class ContentFops:
         return sync(slot, _sync_names, self.node.disk, self.node.brick.metadata)
 
     def _sync_with_handles(self, slot: Slot, work: Callable[..., R], *args: object) -> Awaitable[R]:
-        """Sync a file or directory; with a directory, also the handles of the objects named in it."""
+        """Sync a file or directory. For a directory, also sync the handles of its new entries."""
         brick = self.node.brick
         handles = brick.unsynced_handles.of(slot.gfid)
         if handles is None:
@@ -257,7 +264,7 @@ class ContentFops:
             return ReadyReply(Sought(self.node.disk.lseek(slot.fd, offset, _SEEK[what])))
 
     def rchecksum(self, call: Call, fd: Fd, offset: int, length: int) -> Awaitable[Checksums]:
-        """EINVAL `length` is more than `READ_MAX`."""
+        """Return the checksums of a range. Raises EINVAL if `length` exceeds `READ_MAX`."""
         check_offset(offset)
         if not 0 <= length <= READ_MAX:
             raise fail(errno.EINVAL, f"{length} bytes")
@@ -275,7 +282,7 @@ def _read_cold(descriptor: int, disk: Disk, gfid: Gfid, hidden: int, size: int, 
 
 
 def _write_through(descriptor: int, disk: Disk, written: Written) -> Written:
-    """Finish a write to a file that was opened O_SYNC."""
+    """Sync a write to a file that was opened with O_SYNC."""
     disk.fsync(descriptor)
     return written
 
@@ -307,7 +314,7 @@ def _sync_names(descriptor: int, disk: Disk, metadata: InodeMetadata) -> Acknowl
 
 def _checksums(descriptor: int, disk: Disk, offset: int, length: int) -> Checksums:
     data = disk.pread(descriptor, length, offset)
-    # A read ends early before a bad sector, too. The next one tells the error, or the copy would seem to differ.
+    # A read also stops short before a bad sector. Read again to get the error, or the replica would appear to differ.
     while data and len(data) < length and (more := disk.pread(descriptor, length - len(data), offset + len(data))):
         data += more
     return Checksums(zlib.adler32(data, 0), hashlib.md5(data, usedforsecurity=False).digest())

@@ -1,8 +1,8 @@
-"""Recognises a brick with a sidecar whose whole folder was copied, for instance to another disk by `cp -a`.
+"""Detection of a sidecar brick whose whole directory was copied, for example to another disk with `cp -a`.
 
-The sidecar identifies objects by inode number, and a copy has other numbers. If the brick took its files for new ones,
-they would lose the marks against other copies, and callers would read old bytes. So an object that stands where the
-sidecar expects one is taken for that object.
+The sidecar identifies objects by inode number, and a copy has different numbers. If the brick treated its files as new,
+they would lose the counters that blame other replicas, and callers would read stale data. In a copied brick, the object
+at a recorded location is therefore taken to be the recorded object.
 """
 
 from __future__ import annotations
@@ -20,12 +20,11 @@ from .places import where
 from .sidecar import SidecarMetadata
 
 SAMPLE = 16
-"""How many objects are examined to find out whether the brick is a copy."""
+"""The number of objects sampled to decide whether the brick is a copy."""
 
 
 def recognise_copy(brick: Brick, sidecar: SidecarMetadata) -> None:
-    """If the brick is a copy, record the new inode number of each object. Must run before any other use of the
-    sidecar."""
+    """If the brick is a copy, record each object's new inode number. Must precede any other use of the sidecar."""
     if not _is_copy(brick, sidecar):
         return
     with sidecar.numbered_anew():
@@ -38,15 +37,15 @@ def recognise_copy(brick: Brick, sidecar: SidecarMetadata) -> None:
                     st = brick.disk.stat(name, dir_fd=fd, follow_symlinks=False)
                     if mode_bits.S_IFMT(st.st_mode) == kind:
                         sidecar.record(gfid, where(fd, name), st, (parent, name))
-                        brick.find_and_repair(parent, fd, name)  # replaces a copied handle by a link
+                        brick.find_and_repair(parent, fd, name)  # replaces a copied handle with a link
                         if kind == mode_bits.S_IFDIR:
                             waiting.append(gfid)
-    brick.owner.swept = False  # the sweep finds the other objects, by their handles
+    brick.owner.swept = False  # the sweep finds the remaining objects through their handles
 
 
 @contextmanager
 def _skipping_missing() -> Iterator[None]:
-    """Skip objects that no longer exist, or that this user may not see."""
+    """Skip objects that no longer exist or that this user cannot access."""
     try:
         yield
     except OSError as error:
@@ -55,10 +54,10 @@ def _skipping_missing() -> Iterator[None]:
 
 
 def _is_copy(brick: Brick, sidecar: SidecarMetadata) -> bool:
-    """Whether most of the sampled objects have another inode number than the sidecar says.
+    """Return whether most sampled objects have a different inode number than the sidecar records.
 
-    A handle is a hard link to its file, so the two differ only in a copy, however the file was renamed. Where there are
-    no handles, the names in the root are compared.
+    A handle is a hard link to its file, so regardless of renames its inode number differs from the record only in a
+    copy. If there are no handles, the entries of the root are compared instead.
     """
     moved = []
     for gfid, number in sidecar.numbers_of_files(SAMPLE):

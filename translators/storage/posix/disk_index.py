@@ -1,4 +1,4 @@
-"""The heal index as GlusterFS keeps it: `.glusterfs/indices/{xattrop,dirty}/` holds one link for each listed gfid."""
+"""The heal index in GlusterFS's format: `.glusterfs/indices/{xattrop,dirty}/` holds one link per listed gfid."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _NO_LINK = frozenset((errno.EMLINK, errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS)
 
 @define(eq=False)
 class DiskIndex:
-    """Knows which objects each index lists. An entry is a hard link to a file that stands beside the entries.
+    """The on-disk heal indexes. Each entry is a hard link to a base file in the same directory.
 
-    An object is listed before it is marked, and unlisted after its last mark is cleared. So a crash can leave an entry
-    too many, but never one too few. The entries are kept in memory too, which is safe because only this brick writes
-    them.
+    An object is added before its first counter is set and removed after its last is cleared, so a crash can leave an
+    extra entry but never a missing one. The entries are also cached in memory, which is safe because only this brick
+    writes them.
     """
 
     disk: Disk
@@ -69,7 +69,7 @@ class DiskIndex:
                 self._drop(index, gfid)
 
     def keep(self, indexes: Collection[str], gfid: Gfid) -> None:
-        """Remove the object from all other indexes."""
+        """Remove the object from every index that is not in `indexes`."""
         for index in INDEXES:
             if index not in indexes and gfid in self.listed[index]:
                 self._drop(index, gfid)
@@ -90,7 +90,7 @@ class DiskIndex:
         except OSError as error:
             if error.errno not in _NO_LINK and error.errno != errno.ENOENT:
                 raise
-            self._files.pop(index, None)  # the file has too many links, or is gone: begin another
+            self._files.pop(index, None)  # the base file has too many links or is gone: start a new one
             try:
                 self._link(index, entry)
             except OSError as again:
@@ -115,6 +115,6 @@ def _folder(index: str) -> bytes:
     return FOLDER + b"/" + index.encode()
 
 
-@lru_cache(maxsize=256)  # each copy adds it, and drops it soon
+@lru_cache(maxsize=256)  # an entry is usually dropped soon after it is added
 def _entry(index: str, gfid: Gfid) -> bytes:
     return _folder(index) + handle_name(gfid)[5:]

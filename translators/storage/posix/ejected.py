@@ -1,7 +1,8 @@
-"""A disk that a person takes out: the brick has let go of it, and stays down until the disk is gone.
+"""Tracking of an ejected disk: the brick has released it, and stays down until the disk is removed.
 
-The disk may stay mounted for a while, so a look at its directory cannot tell whether it was out. The kernel can: it
-reports when the directory is unmounted, moved or removed. Such a watch does not keep a disk from being unmounted.
+The disk may remain mounted for a while, so inspecting its directory cannot show whether it was removed in between. An
+inotify watch can, because the kernel reports when the directory is unmounted, moved or deleted. The watch does not
+prevent unmounting.
 """
 
 from __future__ import annotations
@@ -15,24 +16,24 @@ from ..name_rules import RESERVED_IN_ROOT
 from .owner import FILE_NAME
 
 EJECTED = "it was ejected, and may be unplugged"
-"""Why such a brick is down."""
+"""The down reason of an ejected brick."""
 
 _WRITTEN, _REMOVED, _MOVED = 0x2, 0x400, 0x800
-"""Events of inotify(7). That of an unmounted file system always comes."""
+"""Event masks of inotify(7). The unmount event is always delivered."""
 
 
 @define(eq=False)
 class Ejected:
-    """`watch`: the descriptor that has something to read once that is over; -1: nothing tells that."""
+    """The state of one ejection. `watch` becomes readable when the ejection is over, and is -1 if there is no watch."""
 
     watch: int = -1
 
     def begin(self, directory: str) -> None:
-        """Watch a directory. Without a watch, the brick stays down until a person takes it back."""
-        import ctypes  # here: few programs need it
+        """Start watching a directory. If that fails, the brick stays down until the operator takes it back."""
+        import ctypes  # imported lazily: rarely needed
 
         library = ctypes.CDLL(None, use_errno=True)
-        with suppress(AttributeError):  # no Linux
+        with suppress(AttributeError):  # not Linux
             watch = library.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
             if watch >= 0 and library.inotify_add_watch(watch, os.fsencode(directory), _REMOVED | _MOVED) < 0:
                 os.close(watch)
@@ -40,8 +41,11 @@ class Ejected:
             self.watch = watch
 
     def watch_owner(self, directory: str) -> None:
-        """Once the brick is given back. If no other disk is left, programs cannot reach this one, and open the brick
-        themselves. Then it has to be used here again, or their changes would not be seen."""
+        """Also watch the owner file for writes. Call this after the brick has been released.
+
+        If no other disk is left, other processes cannot reach this one and open the brick themselves. This process must
+        then resume using the brick, or it would not see their changes.
+        """
         import ctypes
 
         if self.watch >= 0:
@@ -50,7 +54,7 @@ class Ejected:
 
     @property
     def is_over(self) -> bool:
-        """Was the disk taken out since, or used by another program?"""
+        """Whether the disk was removed, or used by another process, since the watch began."""
         try:
             return self.watch >= 0 and bool(os.read(self.watch, 4096))
         except BlockingIOError:

@@ -1,8 +1,9 @@
-"""A brick directory whose contents were removed in place, such as by `rm -rf` or to make room.
+"""Detection of a brick directory whose contents were deleted in place, for example with `rm -rf` to free space.
 
-Its root keeps its extended attributes, and so the id by which a mirror knows the copy. A mirror would take it for a
-whole copy in which all files were removed, and alone it would show an empty volume. So the brick removes what mirrors
-have written on the root. It is then like any new disk: it takes no part until a person accepts it.
+The root keeps its xattrs, including the id by which a mirror recognizes the replica. The mirror would treat it as a
+complete replica from which all files were deleted, and with only this replica online would show an empty volume. The
+brick therefore removes the mirror's xattrs from the root. It then looks like any new disk, and stays inactive until the
+operator accepts it.
 """
 
 from __future__ import annotations
@@ -17,12 +18,13 @@ from ..name_rules import RESERVED_IN_ROOT
 from .metadata import InodeMetadata
 from .places import itself
 
-"""The attributes by which a mirror knows its copies end so."""
-
 
 def forget_mirrors_if_emptied(disk: Disk, root_fd: int) -> bool:
-    """To be called before `.glusterfs` is made. True if it is missing, although the directory was a copy in a mirror.
-    The ids go last: if this is broken off, the next start goes on."""
+    """Remove the afr xattrs from the root of an emptied replica. Call this before `.glusterfs` is created.
+
+    Return True if `.glusterfs` is missing although the directory was a replica of a mirror. The ids are removed last,
+    so the next start resumes an interrupted run.
+    """
     try:
         disk.stat(RESERVED_IN_ROOT, dir_fd=root_fd, follow_symlinks=False)
         return False
@@ -38,5 +40,5 @@ def forget_mirrors_if_emptied(disk: Disk, root_fd: int) -> bool:
     except OSError as error:
         if error.errno not in (errno.EPERM, errno.EACCES, errno.EROFS):
             raise
-        return False  # the brick cannot be opened with these attributes, and says so
+        return False  # opening the brick with these xattrs will fail and report the reason
     return True

@@ -1,8 +1,8 @@
-"""System calls that report an error although the disk did what was asked: the reply was lost, or a later step failed.
+"""Handling of system calls that take effect but report an error, because the reply was lost or a later step failed.
 
-EIO can mean that, and on NFS also ENOENT and EEXIST, if a request was sent twice. A caller that believes such an error
-would undo the rest of the operation, and leave half an object. So the brick looks whether the call took effect. If it
-did, the brick completes the operation, and still reports the error.
+This can happen with EIO, and on NFS also with ENOENT and EEXIST when a request is retransmitted. A caller that trusted
+the error would roll back the rest of the operation and leave an incomplete object. The brick therefore checks whether
+the call took effect. If it did, the brick completes the operation and still reports the error.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ from volgraph.graph.disk import Disk
 
 
 def attempt(call: Callable[[], object], happened: Callable[[], bool]) -> OSError | None:
-    """Make a system call. If it fails without effect, raise its error. If it fails and `happened()` says that it took
-    effect, return the error: the caller raises it after the rest of the operation."""
+    """Make a system call, and raise its error only if it had no effect.
+
+    If the call fails but `happened()` is true, return the error. The caller raises it after completing the operation.
+    """
     try:
         call()
     except OSError as error:
@@ -26,7 +28,7 @@ def attempt(call: Callable[[], object], happened: Callable[[], bool]) -> OSError
 
 
 def is_at(disk: Disk, dir_fd: int, name: bytes, st: os.stat_result) -> bool:
-    """Whether this object stands at the name now."""
+    """Return whether the name currently refers to the inode of `st`."""
     try:
         there = disk.stat(name, dir_fd=dir_fd, follow_symlinks=False)
     except OSError:
@@ -35,7 +37,7 @@ def is_at(disk: Disk, dir_fd: int, name: bytes, st: os.stat_result) -> bool:
 
 
 def is_gone(disk: Disk, dir_fd: int, name: bytes) -> bool:
-    """Whether the name no longer exists."""
+    """Return whether the name is known not to exist."""
     try:
         disk.stat(name, dir_fd=dir_fd, follow_symlinks=False)
     except FileNotFoundError:

@@ -1,7 +1,7 @@
-"""One sync for many files.
+"""Batching of many fsyncs into one syncfs.
 
-A healer that has written hundreds of files asks for an fsync of each at the same time. Each by itself waits for the
-journal of the file system. One syncfs serves them all.
+A healer that has written hundreds of files requests their fsyncs concurrently. Separately, each would wait for a commit
+of the file system's journal. One syncfs covers them all.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from volgraph.graph.lazy_attrs import define, field
 from .life import PosixLife
 
 ERRORS_TOLD_SINCE = (5, 8)
-"""Older kernels do not tell a caller of syncfs that bytes could not be written."""
+"""The first kernel version in which syncfs reports writeback errors."""
 
 
 @define(eq=False)
 class GatheredSyncs:
-    """The fsyncs that callers have marked with `GATHERED_SYNC_KEY`."""
+    """Batches the fsyncs that carry `GATHERED_SYNC_KEY`."""
 
     node: PosixLife
     possible: bool = field(init=False)
-    """If not, each file needs an fsync of its own."""
+    """Whether syncfs can replace fsync on this system. If not, each file is synced separately."""
     _coming: ReplyFuture[Changed] | None = field(init=False, default=None)
-    """The answer to all who asked since the last sync began."""
+    """The reply shared by all requests since the last sync began."""
     _failed: OSError | None = field(init=False, default=None)
     """The error of the last sync."""
 
@@ -38,11 +38,11 @@ class GatheredSyncs:
         self.possible = sys.platform == "linux" and release >= ERRORS_TOLD_SINCE
 
     def wanted(self, call: Call) -> bool:
-        """Is this the call for one of many fsyncs, and can they be gathered?"""
+        """Return whether the call asks for batching and this brick can provide it."""
         return call.asked(GATHERED_SYNC_KEY) is not None and self.possible and not self.node.works_apart
 
     async def sync_names(self, gfid: Gfid) -> Acknowledged:
-        """fsyncdir: the names in a directory, and the handles of all objects there."""
+        """Implement fsyncdir: sync a directory's entries and the handles of their objects."""
         handles = self.node.brick.unsynced_handles.of(gfid)
         await self.sync()
         if handles is not None:
@@ -51,13 +51,13 @@ class GatheredSyncs:
         return Acknowledged()
 
     async def sync_file(self, attributes: Callable[[], Iatt]) -> Changed:
-        """fsync for a caller that wants the attributes before and after."""
+        """Implement fsync for a caller that wants the pre and post attributes."""
         pre = attributes()
         await self.sync()
         return Changed(pre, attributes())
 
     def sync(self) -> ReplyFuture[Changed]:
-        """fsync, by a sync that begins after this call."""
+        """Return the reply of a sync that starts after this call."""
         if self._coming is None or self._coming.settled:
             self._coming = self.node.tasks.start(self._run())
         return self._coming
@@ -76,6 +76,6 @@ class GatheredSyncs:
         except OSError as error:
             self._failed = error
             raise
-        if failed is not None:  # the kernel tells an error once, and it may be about a file that is synced only now
+        if failed is not None:  # the kernel reports an error only once, and it may concern a file of this batch
             raise failed
         return Changed()

@@ -1,18 +1,17 @@
-"""storage/posix: what stands at a path, told at once, by two system calls at any depth.
+"""Fast path resolution for storage/posix: two system calls at any depth.
 
-Other programs may change the directory of a brick at any time. So nothing is taken from memory without a look at the
-disk. The kernel is asked:
+Other processes may change a brick directory at any time, so cached state is always verified. The kernel is asked:
 
-- where the open parent directory is now: it may have been moved, replaced or removed. Of a directory that is used
-  often it is only asked whether anything has moved since (see `watched_paths`);
-- what stands at the path, from the root of the brick down: so it also checks the rights of the brick's user.
-  Root needs no such check, and looks into a watched directory directly.
+- for the current path of the open parent directory, which may have been moved, replaced or removed. For a frequently
+  used directory it is enough to ask whether anything has moved (see `WatchedPaths`).
+- for a stat of the path relative to the brick root, which also checks the permissions of the brick's user. Root needs
+  no such check, and stats the name directly in a watched directory.
 
-The gfid of a file is the one that a lookup has learnt for its inode. A directory is the one that was remembered at the
-path, if it has the same inode.
+A file's gfid is the one that an earlier lookup cached for its inode. A directory is the one that the caller expects at
+the path if their inodes match.
 
-A `glance` reads no extended attribute, and repairs nothing. Whatever does not fit is left to a lookup. `glances` also
-reads the marks, as other clients set them, and looks up what it does not remember.
+`glance` reads no xattrs and repairs nothing; any mismatch is left to a full lookup. `glances` also reads the changelog
+counters, because other clients set them, and looks up whatever is not cached.
 """
 
 from __future__ import annotations
@@ -35,23 +34,23 @@ from .places import link_to
 
 @define(eq=False)
 class Glancing:
-    """See `Translator.glance`."""
+    """The implementation of `Translator.glance` and `Translator.glances`."""
 
     node: PosixLife
     times: ClientTimes
     _brick: Brick | None = field(init=False, default=None)
-    """The brick that `_root` is about."""
+    """The brick to which `_root` belongs."""
     _root: bytes = field(init=False, default=b"")
-    """Where the kernel says that the root of the brick is, with a slash behind it."""
+    """The path of the brick root as the kernel reports it, with a trailing slash."""
 
     def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
-        """On a worker thread system calls may hang, so none is made here."""
+        """See `Translator.glance`. Always returns None in worker mode, where system calls may hang."""
         brick = self.node.brick
         try:
             if brick is not self._brick and not self._knows(brick):
                 return None
             if call.uid and not access_checks.exempt(brick, call):
-                return None  # a lookup checks the caller's rights at each directory on the way
+                return None  # a lookup checks the caller's permissions on each ancestor
             if not path:
                 return self.times.shown(Iatt(ROOT_GFID, brick.disk.fstat(brick.root_fd)))
             above = path[: -len(loc.name) - 1]
@@ -60,7 +59,7 @@ class Glancing:
                 if loc.name == RESERVED_IN_ROOT or loc.parent != ROOT_GFID:
                     return None
             elif brick.privileged and (fd := brick.directories.watched.fd_at(loc.parent, above)) is not None:
-                start, path = fd, loc.name  # root needs no rights on the way, and a removed directory has no names
+                start, path = fd, loc.name  # root may search any ancestor, and a removed directory has no entries
             elif not self._stands_at(brick, loc.parent, above):
                 return None
             try:
@@ -73,7 +72,7 @@ class Glancing:
             gfid = brick.remembered(st)
             if gfid is not None:
                 return self.times.shown(Iatt(gfid, st, 1))
-            # An open directory keeps its inode number. So an equal number proves that it is this one.
+            # The inode number of an open directory cannot be reused, so an equal number proves identity.
             if loc.gfid == NULL_GFID or brick.disk.fstat(brick.directory(loc.gfid)).st_ino != st.st_ino:
                 return None
             return self.times.shown(Iatt(loc.gfid, st))
@@ -81,7 +80,7 @@ class Glancing:
             return None
 
     def glances(self, call: Call, paths: Paths) -> ReadyReply[Seen]:
-        """See `Translator.glances`. The place of each directory is checked once."""
+        """See `Translator.glances`. The path of each parent directory is verified only once."""
         brick, marks = self.node.brick, frozenset(call.xdata or ())
         if self.node.works_apart:
             return ReadyReply([None] * len(paths))
@@ -103,18 +102,21 @@ class Glancing:
         return ReadyReply(seen)
 
     def _known_file(self, brick: Brick, path: bytes, marks: frozenset[str]) -> Iatt | None:
-        """The file at a path, if its gfid is remembered and it bears none of these marks; or `NO_OBJECT`."""
+        """Return the attributes of the file at `path` if its gfid is cached and none of `marks` is set on it.
+
+        Return `NO_OBJECT` if the name does not exist, and None if a lookup is needed.
+        """
         try:
             st = brick.disk.stat(path, dir_fd=brick.root_fd, follow_symlinks=False)
         except FileNotFoundError:
-            return NO_OBJECT if b"/" in path else None  # in the root, a lookup finds out whether the brick is gone
+            return NO_OBJECT if b"/" in path else None  # in the root, a lookup must check whether the brick is gone
         gfid = brick.remembered(st) if st.st_dev == brick.device else None
         if gfid is None or (marks and any_mark(brick.metadata.some(gfid, self._root + path, marks).values())):
             return None
         return self.times.shown(Iatt(gfid, st, 1))
 
     def _stands_at(self, brick: Brick, directory: Gfid, path: bytes) -> bool:
-        """Is the directory at this path now? The kernel names no symlink, and no place where it was once."""
+        """Return whether the directory is currently at `path`. The kernel's path is never stale and has no symlinks."""
         fd, watched = brick.directory(directory), brick.directories.watched
         if watched.fd_at(directory, path) is not None and brick.disk.fstat(fd).st_nlink:
             return True
@@ -127,7 +129,10 @@ class Glancing:
         return True
 
     def _knows(self, brick: Brick) -> bool:
-        """The brick was opened anew, perhaps on another disk. False: a lookup has to find its times first."""
+        """Cache the root path of a newly opened brick, which may be on another disk.
+
+        Return False in worker mode, or if a lookup must first determine whether the brick stores client timestamps.
+        """
         if self.node.works_apart or not self.times.known_of(brick):
             return False
         self._brick, self._root = brick, brick.disk.readlink(link_to(brick.root_fd)).rstrip(b"/") + b"/"
@@ -136,5 +141,5 @@ class Glancing:
 
 @lru_cache(maxsize=64)
 def _are_marks(keys: frozenset[str]) -> bool:
-    """Other keys need the checks of a lookup."""
+    """Return whether all keys are literal afr xattr names. Any other key needs the checks of a lookup."""
     return all(key.startswith(AFR_PREFIX) and key.isprintable() and not is_pattern(key) for key in keys)

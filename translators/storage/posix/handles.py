@@ -1,7 +1,7 @@
-"""Handles lead from a gfid to its object, laid out as in GlusterFS below `.glusterfs`.
+"""Handles: the mapping from gfid to object, stored below `.glusterfs` in GlusterFS's layout.
 
-The handle of gfid `abcd...` is `ab/cd/<gfid as text>`. For a directory it is a symlink to the parent's handle and the
-directory's name; for any other object it is a hard link.
+The handle of gfid `abcd...` is `ab/cd/<gfid as text>`. For a directory it is a symlink whose target is the parent's
+handle followed by the directory's name. For any other object it is a hard link.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ from .places import READ_DIRECTORY, Place
 from .watched_paths import WatchedPaths
 
 NEW = b"volgraph.new"
-"""The folder of objects that are being made. The next start removes leftovers of a crash."""
+"""The staging directory for objects under construction. The next start removes anything left by a crash."""
 STAGED = b".handle"
 """Suffix of a staged handle in `NEW`."""
 
 DIRECTORIES_MAX = 256
-"""How many directories are kept open."""
+"""The maximum number of directories kept open."""
 GIVEN_UP_MAX = 16
-"""How many directories stay open after they were given up. One fop gives up fewer."""
+"""The number of evicted directories whose descriptors stay open. A single fop evicts fewer."""
 NAMES_MAX = 8192
-"""How many names of handles are cached."""
+"""The size of the cache of handle paths."""
 DEPTH_MAX = 4096
-"""How many levels are followed from a directory's handle up to the root."""
+"""The maximum number of levels followed from a directory's handle up to the root."""
 
 
 @lru_cache(maxsize=NAMES_MAX)
 def handle_name(gfid: Gfid) -> bytes:
-    """The path below `.glusterfs`. It consists of hexadecimal digits, dashes and slashes, whatever gfid a peer sent."""
+    """Return a handle's path below `.glusterfs`. It has only hex digits, dashes and slashes, whatever a peer sent."""
     h = gfid.hex()
     return f"{h[:2]}/{h[2:4]}/{h[:8]}-{h[8:12]}-{h[12:16]}-{h[16:20]}-{h[20:]}".encode()
 
@@ -55,20 +55,22 @@ class Handles:
     disk: Disk
     fd: int
     _prepared: bytearray = field(factory=lambda: bytearray(1 << 16), init=False)
-    """1 for each folder of handles that exists or existed, indexed by the first two bytes of its gfids."""
+    """1 for each handle directory that exists or once existed, indexed by the first two bytes of the gfid."""
     _before_repair: dict[bytes, int] = field(factory=dict, init=False)
-    """By these two bytes, the ctime of a folder."""
+    """The ctimes that `about_to_repair` saved, by the first two bytes of the gfid."""
 
     def stat(self, gfid: Gfid) -> os.stat_result | None:
-        """Attributes of the handle itself: of the object, unless that is a directory. None if there is no handle."""
+        """Stat the handle itself, or return None if there is none. Except for a directory, this stats the object."""
         try:
             return self.disk.stat(handle_name(gfid), dir_fd=self.fd, follow_symlinks=False)
         except FileNotFoundError:
             return None
 
     def folder_time_ns(self, gfid: Gfid) -> int:
-        """The ctime of the folder of a handle, from before this program has repaired one in it. ENODATA: there is
-        none."""
+        """Return the ctime of the directory that holds a handle, as it was before `about_to_repair`.
+
+        Raises ENODATA if that directory does not exist.
+        """
         if gfid[:2] in self._before_repair:
             return self._before_repair[gfid[:2]]
         try:
@@ -77,17 +79,20 @@ class Handles:
             raise fail(errno.ENODATA, gfid.text) from None
 
     def about_to_repair(self, gfid: Gfid) -> None:
-        """A person has changed the disk itself. The time of the folder tells which files on a restored one were
-        edited, too, and the repair would hide that."""
+        """Save the ctime of a handle's directory before repairing an out-of-band change.
+
+        That ctime is used to tell which files on a restored disk were edited afterwards, and the repair would overwrite
+        it.
+        """
         with suppress(OSError):
             self._before_repair[gfid[:2]] = self.folder_time_ns(gfid)
 
     def place(self, gfid: Gfid) -> Place | None:
-        """The parent and name that the handle of a directory says. None if there is no such handle."""
+        """Return the parent and name stored in a directory's handle, or None if there is no such handle."""
         return self.place_in(handle_name(gfid))
 
     def path(self, gfid: Gfid) -> bytes | None:
-        """Where a directory is, from the root of the brick. None for anything else."""
+        """Return a directory's path from the brick root, or None for any other gfid."""
         names: list[bytes] = []
         while gfid != ROOT_GFID:
             place = self.place(gfid)
@@ -98,7 +103,7 @@ class Handles:
         return b"/" + b"/".join(reversed(names))
 
     def place_in(self, path: bytes) -> Place | None:
-        """As `place`, for a handle at this path, which may be staged."""
+        """Like `place`, for the handle at `path`, which may be a staged one."""
         try:
             target = self.disk.readlink(path, dir_fd=self.fd)
         except OSError as error:
@@ -115,9 +120,9 @@ class Handles:
         return place if _target(place) == target else None
 
     def prepare(self, gfid: Gfid) -> bytes:
-        """Make the folders of a handle if they are missing, and return the handle's name.
+        """Create any missing parent directories of a handle, and return the handle's path.
 
-        GlusterFS makes all 256 outer folders when a brick starts, and accepts that some are missing.
+        GlusterFS creates all 256 top-level directories when a brick starts, and tolerates missing ones.
         """
         name = handle_name(gfid)
         with suppress(FileExistsError):
@@ -130,11 +135,14 @@ class Handles:
         return name
 
     def prepare_once(self, gfid: Gfid) -> bytes:
-        """As `prepare`, but trusts folders that existed before. They may have been removed since."""
+        """Like `prepare`, but skip directories that were prepared before. They may have been removed since."""
         return handle_name(gfid) if self._prepared[gfid[0] << 8 | gfid[1]] else self.prepare(gfid)
 
     def link(self, gfid: Gfid, dir_fd: int, name: bytes) -> None:
-        """Make the handle of an object that has a name. EEXIST; EPERM and others where hard links are refused."""
+        """Create the handle of an object that already has a name.
+
+        Raises EEXIST, or EPERM or a similar error where hard links are refused.
+        """
         handle = handle_name(gfid)
         try:
             self.disk.link(name, handle, src_dir_fd=dir_fd, dst_dir_fd=self.fd, follow_symlinks=False)
@@ -143,8 +151,10 @@ class Handles:
             self.disk.link(name, handle, src_dir_fd=dir_fd, dst_dir_fd=self.fd, follow_symlinks=False)
 
     def stage(self, gfid: Gfid, place: Place) -> bytes:
-        """Make a directory's new handle in `NEW`. `commit` then replaces the old one in a single step, so that there
-        always is one."""
+        """Create a directory's new handle in `NEW`, and return its path.
+
+        `commit` then replaces the old handle atomically, so the directory is never without one.
+        """
         self.prepare(gfid)
         staged = NEW + b"/" + gfid.text.encode() + STAGED
         with suppress(FileNotFoundError):
@@ -156,7 +166,7 @@ class Handles:
         self.disk.rename(staged, handle_name(gfid), src_dir_fd=self.fd, dst_dir_fd=self.fd)
 
     def point(self, gfid: Gfid, place: Place) -> None:
-        """Make the handle of a directory, or change where it leads."""
+        """Create or retarget the handle of a directory."""
         name = self.prepare(gfid)
         try:
             self.disk.symlink(_target(place), name, dir_fd=self.fd)
@@ -172,10 +182,9 @@ class Handles:
 
 @define(eq=False)
 class Directories:
-    """Caches open directories by gfid. Beyond `DIRECTORIES_MAX` the least recently used one is closed; the root stays
-    open.
+    """An LRU cache of up to `DIRECTORIES_MAX` open directories, by gfid. The root always stays open.
 
-    A directory that this user may not read is opened with O_PATH, which is enough to reach the names in it.
+    A directory that this user may not read is opened with O_PATH, which is enough to reach its entries.
     """
 
     disk: Disk
@@ -183,10 +192,10 @@ class Directories:
     _open: OrderedDict[Gfid, int] = field(factory=OrderedDict, init=False)
     _places: dict[Gfid, Place] = field(factory=dict, init=False)
     _standing: dict[Place, tuple[int, Gfid]] = field(factory=dict, init=False)
-    """The inode number and gfid of each open directory whose handle is known to lead to this place."""
+    """By location, the inode number and gfid of each open directory whose handle is known to lead there."""
     _unreadable: set[int] = field(factory=set, init=False)
     paths: dict[Gfid, bytes] = field(factory=dict, init=False)
-    """Where the kernel had each open directory when its handle was last found to lead there."""
+    """The kernel's path for each open directory when its handle was last verified."""
     _given_up: deque[int] = field(factory=deque, init=False)
     watched: WatchedPaths = field(init=False)
 
@@ -194,12 +203,11 @@ class Directories:
         self.watched = WatchedPaths(self.disk, self.root_fd)
 
     def readable(self, fd: int) -> bool:
-        """Whether extended attributes can be read through the descriptor; through a path they cost several times as
-        much."""
+        """Return whether xattrs can be read through the descriptor, which is several times faster than by path."""
         return fd not in self._unreadable
 
     def known(self, gfid: Gfid) -> int | None:
-        """The descriptor of a directory if it is open. It stays valid until the next but one directory is added."""
+        """Return a directory's descriptor if it is cached. It stays valid until two more directories are added."""
         fd = self._open.get(gfid)
         if fd is not None:
             self._open.move_to_end(gfid)
@@ -220,8 +228,10 @@ class Directories:
             self.disk.close(fd)
 
     def give_up(self, gfid: Gfid) -> None:
-        """The open directory is not the one of this gfid any more: a person has taken it away. It is closed later, as
-        the present fop may hold its descriptor."""
+        """Evict a directory that no longer corresponds to its gfid because it was moved out of band.
+
+        The descriptor is closed later, because the current fop may still hold it.
+        """
         self.moves(gfid)
         self.watched.forget(gfid)
         self._given_up.append(self._open.pop(gfid))
@@ -229,19 +239,21 @@ class Directories:
             self.disk.close(self._given_up.popleft())
 
     def stands(self, gfid: Gfid, place: Place, st: os.stat_result) -> None:
-        """The handle of a directory leads to this place, and the directory is there. Remembered while it is open: for
-        so long no other directory gets its inode number."""
+        """Record that a directory is at `place` and that its handle leads there.
+
+        The record is kept only while the directory is open, which prevents reuse of its inode number.
+        """
         if gfid in self._open:
             self.moves(gfid)
             self._places[gfid], self._standing[place] = place, (st.st_ino, gfid)
 
     def standing(self, place: Place, st: os.stat_result) -> Gfid | None:
-        """The gfid of the directory that was found at this place, if it is remembered."""
+        """Return the gfid of the directory recorded at `place` if its inode matches `st`, or None."""
         ino, gfid = self._standing.get(place, (None, None))
         return gfid if ino == st.st_ino else None
 
     def moves(self, gfid: Gfid) -> None:
-        """The handle of a directory is about to lead to another place."""
+        """Forget a directory's cached location, because its handle is about to change."""
         self.paths.pop(gfid, None)
         place = self._places.pop(gfid, None)
         if place is not None:
@@ -255,10 +267,10 @@ class Directories:
             self.disk.close(self._given_up.pop())
 
     def enter(self, handles: Handles, gfid: Gfid) -> int:
-        """Open a directory by its handle, name by name from the nearest open directory above it. ESTALE.
+        """Open a directory by gfid, walking down from the nearest open ancestor. Raises ESTALE if that leads nowhere.
 
-        The caller closes the descriptor, or adds it to this cache. The links are read here because the kernel gives up
-        after 40 of them. Each name is opened without following it.
+        The caller must close the descriptor or add it to this cache. The handle symlinks are resolved here because the
+        kernel follows at most 40. No component is followed if it is a symlink.
         """
         names: list[bytes] = []
         above = gfid
@@ -295,5 +307,5 @@ class Directories:
 
 
 def is_symlink_alone(st: os.stat_result) -> bool:
-    """Whether this can be the handle of a directory: a symlink with a single name."""
+    """Return whether `st` could be a directory's handle: a symlink with a link count of 1."""
     return mode_bits.S_ISLNK(st.st_mode) and st.st_nlink == 1

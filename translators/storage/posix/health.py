@@ -1,4 +1,4 @@
-"""Checks the disk of a brick at intervals, on a thread of its own, and takes the brick down when a check fails."""
+"""Periodic health checks of a brick's disk. They run on a dedicated thread, and a failure takes the brick down."""
 
 from __future__ import annotations
 
@@ -19,25 +19,27 @@ from .worker import Worker
 
 FILE_NAME = b"health_check"
 RETRY_SECONDS = 1.0
-"""The longest pause between checks of a brick that is down or read-only."""
+"""The maximum interval between checks of a brick that is down or read-only."""
 LOOK_SECONDS = 1.0
-"""How long a call that finds no copy up waits for one more check, and how often there is one."""
+"""How long a call waits for an on-demand check, and the minimum interval between such checks."""
 
 _FULL = frozenset((errno.ENOSPC, errno.EDQUOT))
 REPLACED = "another brick stands here now"
-"""Why a brick goes down whose directory was replaced."""
+"""The down reason when the brick directory was replaced."""
 RESTORED = "an older state was restored here while the brick was in use"
-"""Why a brick goes down that finds an earlier health check than its last one."""
+"""The down reason when the health check file is older than the last one written."""
 
 
 def text_of(error: OSError) -> str:
-    """An error as people read it, for the reason why a node is down."""
+    """Format an error for use as a node's down reason."""
     return f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror)
 
 
 def check_place(disk: Disk, glusterfs_fd: int, directory: str) -> None:
-    """ENOENT, ENODEV or ESTALE: the open brick is no longer what stands at its directory. All that is written into it
-    would be lost with the last descriptor, or go to a disk that no reader looks at."""
+    """Raise ENOENT, ENODEV or ESTALE if the open brick is no longer the one at `directory`.
+
+    Further writes would be lost when the last descriptor closes, or would go to a disk that no reader uses.
+    """
     here, there = disk.fstat(glusterfs_fd), brick_at(disk, directory)
     if (there.st_dev, there.st_ino) != (here.st_dev, here.st_ino):
         raise OSError(errno.ESTALE, REPLACED, directory)
@@ -45,7 +47,7 @@ def check_place(disk: Disk, glusterfs_fd: int, directory: str) -> None:
 
 @define(eq=False)
 class LastCheck:
-    """What this process has written into the brick last; empty if it is not known."""
+    """The text that this process last wrote to the health check file, or empty if unknown."""
 
     text: bytes = b""
 
@@ -53,16 +55,19 @@ class LastCheck:
 def examine(
     disk: Disk, glusterfs_fd: int, directory: str, text: bytes, last: LastCheck | None = None
 ) -> os.statvfs_result:
-    """Write `text` into a brick and read it back; return the free space, and close the descriptor. A full disk passes.
-    As `check_place`, if the brick is gone from its directory; ESTALE, too, if an earlier text than the `last` one
-    stands there; EIO something else was read; or the error of the disk."""
+    """Write `text` to the health check file, read it back, and return the file system's statistics.
+
+    Closes `glusterfs_fd`. A full disk passes the check. Raises the errors of `check_place` if the brick is no longer at
+    its directory, ESTALE if the file holds an earlier text than `last`, EIO if different bytes are read back, or any
+    error from the disk.
+    """
     try:
         check_place(disk, glusterfs_fd, directory)
         file = disk.open(FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=glusterfs_fd)
         try:
             if last is not None:
                 before, last.text = last.text, b""
-                if disk.pread(file, len(before), 0) < before:  # or the file is missing, as in a backup from before it
+                if disk.pread(file, len(before), 0) < before:  # or the file was missing, as in an older backup
                     raise OSError(errno.ESTALE, RESTORED, directory)
             disk.pwrite(file, text, 0)
             disk.fdatasync(file)
@@ -81,7 +86,7 @@ def examine(
 
 
 def look_at(disk: Disk, glusterfs_fd: int, directory: str) -> os.statvfs_result:
-    """As `examine`, for a brick that cannot be written."""
+    """Like `examine`, for a read-only brick: nothing is written."""
     try:
         check_place(disk, glusterfs_fd, directory)
         return disk.fstatvfs(glusterfs_fd)
@@ -90,7 +95,7 @@ def look_at(disk: Disk, glusterfs_fd: int, directory: str) -> os.statvfs_result:
 
 
 def can_be_written(disk: Disk, glusterfs_fd: int, directory: str, text: bytes) -> bool:
-    """As `examine`, for a brick that could only be read until now."""
+    """Run `examine` on a brick that has been read-only, and return whether it is writable now."""
     try:
         examine(disk, glusterfs_fd, directory, text)
         return True
@@ -101,24 +106,24 @@ def can_be_written(disk: Disk, glusterfs_fd: int, directory: str, text: bytes) -
 
 
 class WatchedBrick(Protocol):
-    """The brick that is watched."""
+    """The interface that `Watch` needs from a brick."""
 
     @property
     def absent(self) -> str:
-        """Why the brick is down; "" while it is up."""
+        """The reason why the brick is down, or "" while it is up."""
         ...
 
     @property
     def read_only(self) -> str:
-        """Why it takes no changes though it is up, or ""."""
+        """The reason why the brick is up but read-only, or ""."""
         ...
 
     async def check_health(self) -> None:
-        """Return once the brick has passed a check. OSError it has not."""
+        """Run one health check. Raises `OSError` if it fails."""
         ...
 
     def check_passed(self) -> None:
-        """The brick has passed a check: if it is down, it comes up."""
+        """Handle a passed check: bring the brick up if it is down."""
         ...
 
     def go_down(self, reason: str) -> None: ...
@@ -126,10 +131,11 @@ class WatchedBrick(Protocol):
 
 @define(eq=False)
 class Watch:
-    """Examines a brick every `interval` seconds (0: only while it is down or read-only). Takes it down if a check
-    fails, or takes longer than `timeout` (0: no limit).
+    """The health check loop of one brick.
 
-    `work` runs the brick's fops. As long as one of them hangs, the brick does not come up.
+    It checks every `interval` seconds (0: only while the brick is down or read-only), and takes the brick down if a
+    check fails or takes longer than `timeout` (0: no limit). `work` runs the brick's fops; the brick does not come up
+    while one of them hangs.
     """
 
     brick: WatchedBrick
@@ -140,16 +146,18 @@ class Watch:
     timeout: float
     _soon: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
     _look: ReplyFuture[None] | None = field(init=False, default=None)
-    """Resolved at the end of the check that a call waits for."""
+    """Resolved when the on-demand check that calls are waiting for has finished."""
     _next_look: float = field(init=False, default=-math.inf)
 
     def check_soon(self) -> None:
-        """The brick has gone down, or a fop has met something strange: check without waiting for the interval."""
+        """Request an immediate check, because the brick has gone down or a fop has seen something unexpected."""
         self._soon.resolve(None)
 
     async def look_again(self) -> None:
-        """Check a brick that is down now, unless that was done a moment ago. Returns when the check has ended, or takes
-        too long: then the next calls do not wait for it."""
+        """Run a check now unless one was just requested, and wait until it finishes or takes too long.
+
+        For `RETRY_SECONDS` after a timeout, further calls return immediately.
+        """
         if self._look is None:
             now = self.clock.monotonic()
             if now < self._next_look:
@@ -162,7 +170,7 @@ class Watch:
             self._look, self._next_look = None, self.clock.monotonic() + RETRY_SECONDS
 
     async def run(self) -> None:
-        """Check for ever."""
+        """Run checks until cancelled."""
         while True:
             with anyio.move_on_after(self._pause):
                 await self._soon
@@ -183,7 +191,7 @@ class Watch:
         return min(self.interval or RETRY_SECONDS, RETRY_SECONDS)
 
     async def _failure(self) -> str:
-        """Check the brick, and bring it up if it passed. Return why it cannot be up, or ""."""
+        """Check the brick and bring it up if it passes. Return the reason for a failure, or ""."""
         await self.checks.idle()
         if self.brick.absent:
             await self.work.idle()

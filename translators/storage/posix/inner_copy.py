@@ -1,7 +1,7 @@
-"""A directory that is no brick, though a folder in it is one: its disk is mounted at the wrong place, or the spec names
-the wrong directory.
+"""Detection of a directory that is not a brick but contains one.
 
-As a brick it would enter all files of that folder, with those in `.glusterfs`, as new ones.
+Either its disk is mounted at the wrong place, or the spec names the wrong directory. If it became a brick, it would
+adopt all files of the inner brick as new ones, including those in `.glusterfs`.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from .handles import handle_name
 from .mounts import types_by_mount_point
 
 LOOKED_AT_MAX = 1000
-"""In so many folders a copy is looked for, as a brick that is down is looked at every second."""
+"""The maximum number of subdirectories examined. A brick that is down is checked every second."""
 INNER_COPY = "a copy is in its folder "
-"""How the reason begins why such a directory is no brick."""
+"""The prefix of the error message for such a directory."""
 
 
 def check_no_copy_inside(disk: Disk, directory: str, root_fd: int) -> None:
-    """ENODEV, with what helps: a folder in this directory is a brick."""
+    """Raise ENODEV, with a remedy, if a subdirectory is a brick."""
     path = os.path.realpath(directory)
     for folder in islice(_folders(disk, path, root_fd), LOOKED_AT_MAX):
         if _is_brick(disk, root_fd, folder):
@@ -35,7 +35,10 @@ def check_no_copy_inside(disk: Disk, directory: str, root_fd: int) -> None:
 
 
 def _folders(disk: Disk, path: str, root_fd: int) -> Iterator[str]:
-    """First those that the path itself ends with: the disk may be mounted at the place of its own folder."""
+    """Yield the candidate subdirectories.
+
+    Suffixes of `path` come first, because the disk may be mounted where its brick directory should be.
+    """
     names = path.strip("/").split("/")
     for start in range(len(names) - 1, 0, -1):
         yield "/".join(names[start:])

@@ -1,8 +1,7 @@
-"""What a brick remembers of its files: how each looked when all copies were last known to be equal. It is a database of
-its own below `.glusterfs`, which may be deleted at any time.
+"""The baseline table of storage/posix: each file's stat signature when all replicas were last known to be equal.
 
-Why no extended attribute of the file: to set one moves the ctime, which is a part of the row, and `cp -a` would copy it
-to another file.
+The table is a separate database below `.glusterfs`, and may be deleted at any time. An xattr would not work: setting
+one changes the ctime, which is part of the row, and `cp -a` would copy it to another file.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from .places import itself
 FILE_NAME = "volgraph.last-equal"
 
 TOGETHER = 1000
-"""So many rows are written in one transaction. Those that a killed process has not written are not known."""
+"""The number of rows per transaction. A killed process loses its uncommitted rows."""
 
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS files (gfid BLOB PRIMARY KEY, row BLOB NOT NULL, followed INTEGER NOT NULL) WITHOUT ROWID;
@@ -39,10 +38,10 @@ log = logging.getLogger("volgraph.posix")
 
 @define(eq=False)
 class LastEqualOnDisk(LastEqualRecord):
-    """`fd` is the brick's `.glusterfs` directory. `exists` tells whether the brick has a file.
+    """Baselines in SQLite. `fd` is the brick's `.glusterfs` directory; `exists` tests whether a file still exists.
 
-    The database is opened when it is first needed. An error of it is no error of the brick: nothing is known then, and
-    a damaged database is begun anew.
+    The database is opened on first use. A database error is not a brick error: the baselines are then unknown, and a
+    corrupt database is replaced by an empty one.
     """
 
     disk: Disk
@@ -53,13 +52,13 @@ class LastEqualOnDisk(LastEqualRecord):
     _unwritten: int = field(init=False, default=0)
     """The number of rows in the open transaction."""
     _swept: Gfid = field(init=False, default=NULL_GFID)
-    """The rows up to here were looked at: does the brick still have their files?"""
+    """The garbage collection cursor: rows up to this gfid have been checked for deleted files."""
 
     def _row(self, gfid: Gfid) -> Equality | None:
         if self._database is None and not self._is_there():
             return None
         found = self._do("SELECT row FROM files WHERE gfid = ?", gfid)
-        with suppress(OSError):  # a later version of volgraph has written it
+        with suppress(OSError):  # written by a later version of volgraph
             return Equality.unpack(found[0][0]) if found else None
         return None
 
@@ -76,8 +75,11 @@ class LastEqualOnDisk(LastEqualRecord):
         return int(found[0][0]) if found else 0
 
     def _write(self) -> None:
-        """End the transaction. Before that, look at twice as many rows as were written, and delete those of files that
-        are gone. So these never become many, and the removal of a file costs nothing here."""
+        """Collect garbage, then commit the transaction.
+
+        Twice as many rows as were written are examined, and those of deleted files are removed. This keeps stale rows
+        few without adding any cost to an unlink.
+        """
         most, self._unwritten = 2 * self._unwritten, 0
         old = self._do("SELECT gfid FROM files WHERE gfid > ? ORDER BY gfid LIMIT ?", self._swept, most)
         self._swept = Gfid(old[-1][0]) if len(old) == most else NULL_GFID
@@ -96,8 +98,8 @@ class LastEqualOnDisk(LastEqualRecord):
         return True
 
     def _do(self, statement: str, *values: object) -> list[Any]:
-        """Run a statement, and return its rows. After an error there are none."""
-        import sqlite3  # here and below: a program that only reads does without it
+        """Run a statement and return its rows, or no rows after an error."""
+        import sqlite3  # imported lazily, here and below: a process that only reads does not need it
 
         if self._unusable:
             return []
@@ -122,7 +124,7 @@ class LastEqualOnDisk(LastEqualRecord):
         return database
 
     def _give_up(self, error: Exception) -> None:
-        """Nothing more is known until the brick is opened again. A damaged database is removed: the next one is new."""
+        """Disable the table until the brick is reopened. Delete a corrupt database, so that a new one is created."""
         import sqlite3
 
         log.warning(

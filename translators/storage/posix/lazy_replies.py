@@ -1,7 +1,6 @@
-"""Replies for an open file that make an `Iatt` only when it is read.
+"""Replies for an open file that build their `Iatt` on demand.
 
-Making an `Iatt` takes no time beside a call over a network, but it does beside a read or a write that the page cache
-answers.
+Building an `Iatt` is negligible next to a network round trip, but not next to a read or write served by the page cache.
 """
 
 from __future__ import annotations

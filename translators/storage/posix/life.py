@@ -1,4 +1,4 @@
-"""The life of a brick: start, going down when its disk fails, coming up again, and stop."""
+"""The lifecycle of a brick: start, going down on a disk failure, recovery, and stop."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ _GONE = frozenset(
         errno.EIO,
         errno.ENODEV,
         errno.ENXIO,
-        errno.EROFS,  # a disk with errors, which the kernel has made read-only
+        errno.EROFS,  # the kernel remounted the disk read-only after errors
         errno.ENOSPC,
         errno.EDQUOT,
         errno.EUCLEAN,
@@ -71,16 +71,20 @@ _GONE = frozenset(
         errno.EHOSTUNREACH,
     )
 )
-"""Errors of a directory that is missing, of a disk that fails or is full, and of a file system that may come back.
-Below a cluster translator the brick is then a child that is down, and the rest of the cluster goes on."""
+"""Errors that indicate a missing directory, a failing or full disk, or a file system that may come back.
+
+Below a cluster translator, such a brick starts as a child that is down, and the rest of the cluster stays available.
+"""
 
 NEW_DISK_SECONDS = 15.0
-"""How long `take_new_disk` waits."""
+"""The time that `take_new_disk` and `take_back` wait for the brick to come up."""
 
 
 class Away:
-    """Stands in for the brick, the disk and the locks of a node that is down: every use is ENOTCONN. So a fop on a
-    brick that is up need not check whether it is up."""
+    """A placeholder for the brick, disk and locks of a node that is down. Any use raises ENOTCONN.
+
+    This saves each fop an explicit check that the brick is up.
+    """
 
     def __init__(self, node: PosixLife) -> None:
         self._node = node
@@ -91,43 +95,45 @@ class Away:
 
 @attrs.define(eq=False, repr=False)
 class PosixLife(PosixSettings):
-    """A node that opens a brick, watches it and closes it. `Posix` adds the fops.
+    """A node that opens, monitors and closes a brick. `Posix` adds the fops.
 
-    The parts of `Posix` use `brick`, `disk` and `locks`, and run calls that block by `on_thread`.
+    The components of `Posix` use `brick`, `disk` and `locks`, and run blocking calls through `on_thread`.
     """
 
     suspect: bool = attrs.field(init=False, default=False, repr=False)
-    """The machine went down while the brick was in use, so what was not fsynced may be lost."""
+    """Whether the machine went down while the brick was in use, so that unsynced data may be lost."""
     space: os.statvfs_result | None = attrs.field(init=False, default=None, repr=False)
     """The free space at the last health check."""
     brick: Brick = attrs.field(init=False, repr=False)
-    """What fops work on. `Away` before the start, and while a brick that works inline is down."""
+    """The brick that fops use. It is `Away` before the start, and in inline mode while the brick is down."""
     disk: Disk = attrs.field(init=False, repr=False)
-    """`Away` while a brick that works inline is down."""
+    """The disk that fops use. It is `Away` in inline mode while the brick is down."""
     _real_disk: Disk = attrs.field(init=False, repr=False)
     _opened: Brick | None = attrs.field(init=False, default=None, repr=False)
-    """The open brick, up or down, from start to stop."""
+    """The open brick, whether the node is up or down."""
     _claimed: Owner | None = attrs.field(init=False, default=None, repr=False)
-    """The lock of the brick, until the brick is opened."""
+    """The brick's lock, held here until the brick is opened."""
     _new_fd: int = attrs.field(init=False, default=-1, repr=False)
-    """The lock of a directory that is no brick yet, until it is one."""
+    """The descriptor that locks a directory until it has become a brick."""
     _absent: str = attrs.field(init=False, default="not started", repr=False)
-    """Why the brick is down; "" while it is up."""
+    """The reason why the brick is down, or "" while it is up."""
     _may_begin: bool = attrs.field(init=False, default=False, repr=False)
-    """A person has said that what stands at the directory is a new disk."""
+    """Whether the operator has accepted the directory as a new disk."""
     _may_be_made: bool = attrs.field(init=False, default=False, repr=False)
-    """The directory was missing at the start, and a person can make it."""
+    """Whether the directory was missing at the start and is safe for the operator to create."""
     _ejected: Ejected | None = attrs.field(init=False, default=None, repr=False)
-    """A person takes the disk out."""
+    """The ejection in progress, if any."""
     _is_lent: bool = attrs.field(init=False, default=False, repr=False)
-    """Another node reads the directory."""
+    """Whether another node has the directory open for reading (`opened_to_read`)."""
     _pulled_out: bool = attrs.field(init=False, default=False, repr=False)
-    """The disk was pulled out while the brick was in use, so what was not fsynced may be lost."""
+    """Whether the disk was unplugged while the brick was in use, so that unsynced data may be lost."""
     _has_failed: bool = attrs.field(init=False, default=False, repr=False)
-    """The disk has answered a health check with EIO since the brick was last up."""
+    """Whether a health check has failed with EIO since the brick was last up."""
     _replaced_on: int | None = attrs.field(init=False, default=None, repr=False)
-    """The disk on which the directory was replaced or restored while the brick was in use, by its `st_dev`. What stands
-    there now is a copy, and may be an older state."""
+    """The `st_dev` of the disk on which the directory was replaced or restored while the brick was in use.
+
+    The directory there is now a copy, and may hold an older state.
+    """
     _last_check: LastCheck = attrs.field(init=False, factory=LastCheck, repr=False)
     _on_worker: bool = attrs.field(init=False, default=False, repr=False)
     _open_slots: set[Slot] = attrs.field(init=False, factory=set, repr=False)
@@ -143,13 +149,16 @@ class PosixLife(PosixSettings):
 
     @property
     def absent(self) -> str:
-        """Why the brick is down; "" while it is up."""
+        """The reason why the brick is down, or "" while it is up."""
         return self._absent
 
     @property
     def health(self) -> str:
-        """The state as people read it: `up`, then `suspect`, `full` or `read-only` after commas, or `down: ` and the
-        reason. Does not touch the disk."""
+        """The state for display. Does not access the disk.
+
+        It is either `up`, followed by any of `suspect`, `full` and `read-only` separated by commas, or `down: ` and the
+        reason.
+        """
         if self._absent:
             return f"down: {self._absent}"
         full = self._opened is not None and self._opened.reserve.full
@@ -158,7 +167,7 @@ class PosixLife(PosixSettings):
 
     @property
     def read_only(self) -> str:
-        """Why the brick takes no changes though it is up, or ""."""
+        """The reason why the brick is up but read-only, or ""."""
         return self._opened.read_only if self._opened is not None and not self._absent else ""
 
     @property
@@ -166,7 +175,7 @@ class PosixLife(PosixSettings):
         if IN_LOWER_LAYER in (self.read_only or self._absent):
             return LEAVE_LOWER_LAYER
         if (self.read_only or self._absent).endswith(os.strerror(errno.EROFS)):
-            # On a disk that may hang nothing is looked up.
+            # Do not resolve the mount point on a disk that may hang.
             place = self.directory if self._on_worker else mount_point_of(self._real_disk, self.directory)
             return f"{MAKE_WRITABLE}{place}"
         if self.read_only:
@@ -177,43 +186,45 @@ class PosixLife(PosixSettings):
             return ""
         if self._on_worker:
             return f"mount the disk at {self.directory}"
-        from .missing import way_back_of  # here: few programs need it
+        from .missing import way_back_of  # imported lazily: rarely needed
 
-        # A mirror that works without this copy, or keeps another one out, has known its disk. Others may be new.
+        # A mirror that is up without this replica, or has quarantined one, has seen this disk. Otherwise it may be new.
         is_new = all(node.state is not State.UP and not node.kept_out for node in self.parents)
         return way_back_of(self._real_disk, self.directory, may_be_made=self._may_be_made and is_new)
 
     @property
     def holds_disk(self) -> bool:
-        """Are files of the disk open? A brick that is down may hold it, too: it may come up again."""
+        """Whether files on the disk are open. A brick that is down may keep them open, as it may come up again."""
         return self._opened is not None
 
     # --- where fops run ----------------------------------------------------------------------------------------------
 
     def choose_thread(self) -> bool:
-        """Decide by `io-mode` whether fops run on the worker thread."""
+        """Decide from `io-mode` whether fops run on the worker thread, and return the result."""
         disk, mode = self.seams.blocking.disk, self.io_mode
         self._on_worker = mode == "worker" or (mode == "auto" and may_hang(disk, self.directory))
         return self._on_worker
 
     @property
     def works_apart(self) -> bool:
-        """Do fops run on the worker thread?"""
+        """Whether fops run on the worker thread."""
         return self._on_worker
 
     def run_on_worker(self, work: Callable[..., R], *args: object) -> ReadyReply[R] | ReplyFuture[R]:
-        """Run a call on the worker thread. ENOTCONN; EAGAIN too many calls wait already."""
+        """Run a call on the worker thread. Raises ENOTCONN if the brick is down, or EAGAIN if the queue is full."""
         self.check_up()
         return self._worker.run(work, *args)
 
     def check_up(self) -> None:
-        """ENOTCONN."""
+        """Raise ENOTCONN if the brick is down."""
         if self._absent:
             raise fail(errno.ENOTCONN, f"{self.name}: {self._absent}")
 
     def on_thread(self, slot: Slot, work: Callable[..., R], *args: object) -> Awaitable[R]:
-        """Run `work(descriptor, ...)` on the brick's own threads, with a descriptor that is closed at its end. On the
-        worker thread, run it at once."""
+        """Run `work(descriptor, *args)` on the brick's threads, with a duplicate descriptor that is closed afterwards.
+
+        In worker mode the caller is already on the worker thread, so `work` is called directly.
+        """
         if self._on_worker:
             return ReadyReply(work(slot.fd, *args))
         disk, worker = self.disk, self._worker
@@ -232,8 +243,10 @@ class PosixLife(PosixSettings):
     # --- start -------------------------------------------------------------------------------------------------------
 
     def claim_disk(self) -> None:
-        """On a disk that may hang, the lock is taken with the first other call, on the worker thread. Any error but
-        EBUSY is left to `start`, which meets it again."""
+        """Lock the brick. Errors other than EBUSY are left to `start`, which encounters them again.
+
+        On a disk that may hang, the lock is taken later instead, when the worker thread opens the brick.
+        """
         if self._on_worker:
             return
         try:
@@ -241,7 +254,7 @@ class PosixLife(PosixSettings):
             self._claimed = Owner.claim(disk, self.directory)
             if self._claimed is None:
                 self._new_fd = lock_new(disk, self.directory)
-                self._claimed = Owner.claim(disk, self.directory)  # another program may have made it a brick just now
+                self._claimed = Owner.claim(disk, self.directory)  # another process may have just made it a brick
         except OSError as error:
             if error.errno == errno.EBUSY:
                 raise
@@ -258,10 +271,11 @@ class PosixLife(PosixSettings):
             unlock_new(self.seams.blocking.disk, fd)
 
     async def start(self) -> None:
-        """Open the brick. FileNotFoundError the directory is missing; EBUSY another process has the brick; EINVAL its
-        metadata are kept otherwise.
+        """Open the brick.
 
-        Below a cluster translator a missing directory is no error: the brick is a child that is down.
+        Raises `FileNotFoundError` if the directory is missing, EBUSY if another process has the brick, and EINVAL if it
+        uses a different kind of metadata. Below a cluster translator a missing directory is not an error: the brick
+        starts as a child that is down.
         """
         blocking, clock = self.seams.blocking, self.seams.clock
         self._real_disk = self.disk = blocking.disk
@@ -288,15 +302,18 @@ class PosixLife(PosixSettings):
         self.tasks.start_daemon(self._watch.run())
 
     async def _run(self, call: Callable[[], None]) -> None:
-        """Make a call where fops are run: on the worker thread, or here."""
+        """Run `call` where fops run: on the worker thread, or inline."""
         if self._on_worker:
             await self._worker.run(call)
         else:
             call()
 
     def _open(self) -> None:
-        """Open the brick. On the worker thread this may end after the time-out: then the health check puts the brick to
-        use, or `stop` gives it back."""
+        """Open the brick.
+
+        On the worker thread this may finish after the timeout. The health check then brings the brick up, or `stop`
+        releases it.
+        """
         disk, door = self._real_disk, self.graph.has_door
         claimed, self._claimed = self._claimed, None
         try:
@@ -313,7 +330,7 @@ class PosixLife(PosixSettings):
             brick.owner.distrust()
         self._pulled_out, self._replaced_on = False, None
         wanted = Share() if brick.read_only else self.reserve
-        if not self._on_worker:  # on the thread, where the event loop cannot be reached, it is left to the next check
+        if not self._on_worker:  # the worker thread cannot reach the event loop, so rely on the next check
             brick.when_astray = self._watch.check_soon
         brick.reserve = Reserve(disk, self.seams.clock, brick.root_fd, wanted, brick.privileged, brick.spare_room)
         brick.stamps = StampTable(brick.disk, brick.fd, self.mirrors, self.seams.clock.time_ns, brick.opens)
@@ -324,7 +341,7 @@ class PosixLife(PosixSettings):
             self.rise(ChildDown(self, self._absent) if self._absent else ChildUp(self))
 
     def _in_cluster(self) -> bool:
-        """Whether a node above has other children too, and can go on without this one."""
+        """Return whether an ancestor has other children too, and can continue without this node."""
         above, seen = list(self.parents), set[Translator]()
         while above:
             node = above.pop()
@@ -340,7 +357,7 @@ class PosixLife(PosixSettings):
             super().disconnect(client)
             return
         self.mirrors.disconnect(client)
-        for whose in self._lockers.values():  # the clients that had locks when the brick went down
+        for whose in self._lockers.values():  # the clients that held locks when the brick went down
             whose -= {each for each in whose if each[0] == client}
 
     def _unlock_through(self, fd: Fd) -> None:
@@ -349,11 +366,13 @@ class PosixLife(PosixSettings):
         else:
             super()._unlock_through(fd)
 
-    # --- down and up again -------------------------------------------------------------------------------------------
+    # --- going down and recovering -----------------------------------------------------------------------------------
 
     def go_down(self, reason: str) -> None:
-        """From now on every fop is ENOTCONN, and so are the answers that are still awaited. Locks are forgotten, and
-        fds through which applications held locks become unusable."""
+        """Take the brick down: fail all pending and future fops with ENOTCONN.
+
+        All locks are dropped, and fds through which applications held locks become unusable.
+        """
         was_up, self._absent = not self._absent, reason
         if self._opened is not None and reason.endswith((REPLACED, RESTORED)):
             self._replaced_on = self._opened.device
@@ -365,10 +384,10 @@ class PosixLife(PosixSettings):
         away: Any = Away(self)
         self._lockers = self._holders()
         locks, self.locks = self.locks, away
-        if not self._on_worker:  # on the worker thread a running fop keeps its brick
+        if not self._on_worker:  # in worker mode a running fop still needs its brick
             self.brick = self.disk = away
         if self.state is not State.UNKNOWN:
-            # Before anything is answered: a client that gets its answer must not take the brick for up.
+            # Notify before failing any call, so that a client that gets its reply does not consider the brick up.
             self.rise(ChildDown(self, reason))
         log.warning("%s is down: %s", self.name, reason)
         self._worker.give_up(f"{self.name}: {reason}")
@@ -391,8 +410,10 @@ class PosixLife(PosixSettings):
             self.rise(ChildUp(self))
 
     async def _sweep(self, brick: Brick) -> None:
-        """Run the sweep beside the fops. If it fails, or the brick goes down meanwhile, it starts again when the brick
-        next comes up."""
+        """Run the crash recovery sweep, interleaved with fops.
+
+        If it fails or the brick goes down, it restarts the next time the brick comes up.
+        """
         slices = sweep(brick)
         with suppress(OSError):
             while self._opened is brick and not self._absent and not brick.owner.swept:
@@ -403,7 +424,7 @@ class PosixLife(PosixSettings):
                 await self.seams.clock.sleep(0)
 
     async def check_health(self) -> None:
-        """Write to the brick and read it back; open the brick first if that has not worked yet. OSError."""
+        """Write to the brick and read the data back, opening the brick first if necessary. Raises `OSError`."""
         if self._is_lent:
             raise OSError(errno.EROFS, os.strerror(errno.EROFS), self.directory)
         if self._ejected is not None:
@@ -414,7 +435,7 @@ class PosixLife(PosixSettings):
             await self._run(self._open_again)
         assert self._opened is not None
         text = f"{self.seams.clock.time_ns():020d} {os.getpid():010d}".encode()
-        descriptor = self._real_disk.dup(self._opened.fd)  # a second one: `stop` may close the brick meanwhile
+        descriptor = self._real_disk.dup(self._opened.fd)  # a duplicate, because `stop` may close the brick meanwhile
         try:
             checks = self._watch.checks
             if self._opened.read_only:
@@ -426,7 +447,8 @@ class PosixLife(PosixSettings):
             else:
                 place = self._real_disk, descriptor, self.directory
                 self.space = await checks.run_anyway(examine, *place, text, self._last_check)
-                if self._opened is not None and not self._on_worker:  # there a disk may hang, and the next write looks
+                # In worker mode the disk may hang, so the update is left to the next write.
+                if self._opened is not None and not self._on_worker:
                     self._opened.reserve.learn(self.space)
         except OSError as error:
             _say_which_brick(error, self.directory)
@@ -441,16 +463,17 @@ class PosixLife(PosixSettings):
             raise
 
     async def _open_anew(self, reason: str) -> None:
-        """The disk could only be read, and can be written now; or it has other contents: open the brick as after any
-        other start."""
+        """Close and reopen the brick as on any start, because its disk has become writable or has other contents."""
         self.go_down(reason)
         await self._worker.idle()
         await self._run_anyway(self._give_back, False)
         await self._run(self._open_again)
 
     def look_at_place(self) -> None:
-        """Go down now, and not at the next health check, if the open directory no longer stands at its place. On the
-        worker thread it is left to that check."""
+        """Go down now, rather than at the next health check, if the open brick is no longer at its path.
+
+        Does nothing in worker mode.
+        """
         if self._absent or self._opened is None or self._on_worker:
             return
         try:
@@ -460,27 +483,30 @@ class PosixLife(PosixSettings):
             self.go_down(text_of(error))
 
     async def look_again(self) -> None:
-        """A call finds no copy up. If the disk of this one is back, it comes up now, and not at the next check."""
+        """If the brick is down, check it immediately. Used when a call finds no replica online."""
         if self._absent:
             await self._watch.look_again()
 
     def calls_for_check(self, error: OSError) -> bool:
-        """May a fop have failed because the disk has died, or because Linux has made it read-only? Only a health check
-        tells a dead disk from one damaged object."""
+        """Return whether `error` may mean that the disk has failed or that Linux has remounted it read-only.
+
+        Only a health check can distinguish a failed disk from a single damaged object.
+        """
         if error.errno == errno.EROFS:
             return self._opened is not None and not self._opened.read_only
         return error.errno in (errno.EIO, errno.EUCLEAN) and self.health_check_interval > 0
 
     async def check_now(self) -> None:
-        """Return when a health check has ended, or takes too long. Not more than one a second."""
+        """Run a health check, at most once a second, and wait until it finishes or takes too long."""
         await self._watch.look_again()
 
     def _leave_if_gone(self) -> None:
-        """Give up a failing brick if its disk is not the one at the directory any more. Otherwise the open files would
-        keep that disk from being unmounted for good. They are opened again when it is back.
+        """Release a failing brick if its disk is no longer the one at the directory.
 
-        A disk that has failed before it went counts as pulled out: the kernel does not tell that of every disk. One
-        that was only unmounted is given back in order."""
+        Otherwise the open files would keep that disk from ever being fully unmounted. They are reopened when it
+        returns. A disk that failed before it disappeared counts as unplugged, because the kernel does not report that
+        for every disk. One that was only unmounted is released cleanly.
+        """
         brick, disk = self._opened, self._real_disk
         if brick is None:
             return
@@ -488,23 +514,26 @@ class PosixLife(PosixSettings):
         try:
             is_there = os.path.samestat(disk.fstat(brick.root_fd), disk.stat(self.directory))
         except OSError:
-            is_there = False  # the mount is dead, or nothing is at the directory
+            is_there = False  # the mount is dead, or the directory is missing
         if is_pulled or not is_there:
             self._pulled_out = is_pulled or self._has_failed
             with suppress(OSError):
-                self._give_back(not self._pulled_out and not self._on_worker)  # there a sync may hang
+                self._give_back(not self._pulled_out and not self._on_worker)  # in worker mode a sync may hang
 
-    # --- a person saves the files of a disk that can only be read ----------------------------------------------------
+    # --- rescuing files from a read-only disk ------------------------------------------------------------------------
 
     @property
     def can_only_be_read(self) -> bool:
-        """Is that why the brick is down?"""
+        """Whether the brick is down because its disk is read-only."""
         return self._absent.endswith(os.strerror(errno.EROFS))
 
     @asynccontextmanager
     async def opened_to_read(self) -> AsyncIterator[Translator]:
-        """A second node for the directory, which stands alone and so is up. This one stays down meanwhile, also if the
-        disk takes changes again: else programs would write what the caller is copying."""
+        """Yield a second, standalone node for the directory, which is up even though the disk is read-only.
+
+        This node stays down meanwhile, even if the disk becomes writable. Otherwise clients could modify what the
+        caller is copying.
+        """
         self._is_lent = True
         try:
             await self._watch.checks.idle()
@@ -518,16 +547,19 @@ class PosixLife(PosixSettings):
         finally:
             self._is_lent = False
 
-    # --- a person takes the disk out ---------------------------------------------------------------------------------
+    # --- ejecting the disk -------------------------------------------------------------------------------------------
 
     async def eject(self) -> None:
-        """Write everything to the disk, and let go of it. The brick comes up again when the disk was out and is back,
-        or by `take_back`. OSError: the disk does not take the last changes, and the brick stays as it is."""
+        """Sync the disk and release it.
+
+        The brick comes up again once the disk has been removed and has returned, or on `take_back`. Raises `OSError`,
+        and leaves the brick as it is, if the initial sync fails.
+        """
         if self._ejected is not None:
             return
-        if not self._absent:  # most of it is written while the brick is still in use
+        if not self._absent:  # write most of the data while the brick is still in use
             await self._synced()
-        with anyio.CancelScope(shield=True):  # a brick that is down and keeps its files open would be of no use
+        with anyio.CancelScope(shield=True):  # never leave the brick down with its files still open
             await self._let_go()
 
     async def _let_go(self) -> None:
@@ -535,19 +567,19 @@ class PosixLife(PosixSettings):
         was_up = not self._absent
         self.go_down(EJECTED)
         try:
-            with suppress(OSError):  # the directory is missing already
+            with suppress(OSError):  # the directory is already missing
                 await self._run_anyway(ejected.begin, self.directory)
             if was_up:
                 await self._synced()
         finally:
-            await self._worker.idle()  # these calls use descriptors of their own
+            await self._worker.idle()  # these calls hold their own descriptors
             await self._watch.checks.idle()
             await self._run_anyway(self._give_back, was_up)
             await self._run_anyway(ejected.watch_owner, self.directory)
             self.graph.node_changed()
 
     async def take_back(self) -> None:
-        """The disk stays in: use it again. Returns once the brick is up, or has not come up in time."""
+        """Cancel an ejection and resume using the disk. Return when the brick is up or the wait times out."""
         self._forget_ejection()
         await self._come_back()
 
@@ -557,21 +589,23 @@ class PosixLife(PosixSettings):
             ejected.end()
 
     async def _synced(self) -> None:
-        """Write all changes to the disk, on a thread, however long that takes."""
+        """Sync the file system on a thread, without a timeout."""
         brick = self._opened
         assert brick is not None
         await self._worker.run_anyway(self._real_disk.syncfs, brick.fd)
 
     async def _run_anyway(self, call: Callable[..., None], *args: object) -> None:
-        """As `_run`, also for a brick that is down."""
+        """Like `_run`, but run `call` even if the brick goes down."""
         if self._on_worker:
             await self._worker.run_anyway(call, *args)
         else:
             call(*args)
 
     async def take_new_disk(self) -> None:
-        """A person has said that what stands at the directory now is to be filled: open it, though it may be no brick
-        yet. Returns once the brick is up, or has not come up in time."""
+        """Open the directory as a new disk that the operator has accepted for resync, even if it is not a brick yet.
+
+        Return when the brick is up or the wait times out.
+        """
         if not self._absent:
             return
         try:
@@ -593,7 +627,7 @@ class PosixLife(PosixSettings):
                 await self.graph.next_change()
 
     def _find_new_disk(self) -> None:
-        """As `_find_directory`. ENODEV, too, if a brick must not begin there."""
+        """Like `_find_directory`, but also raise ENODEV if a new brick must not be created there."""
         from .missing import make_on_empty_disk
 
         make_on_empty_disk(self._real_disk, self.directory)
@@ -609,23 +643,28 @@ class PosixLife(PosixSettings):
             raise OSError(errno.ENODEV, "the disk was pulled out, and is still mounted: unmount it", self.directory)
 
     def _open_again(self) -> None:
-        """Open the directory if it is a brick already. A missing disk must not be replaced by a new brick in its mount
-        point, unless a person has said that it is a new one."""
+        """Open the directory if it is already a brick.
+
+        A new brick must not be created in the mount point of a missing disk, unless the operator has accepted it as a
+        new disk.
+        """
         self._find_directory()
         if not self._may_begin:
             brick_at(self._real_disk, self.directory)
         self._open()
 
     def check_passed(self) -> None:
-        """The brick has passed a health check. Meanwhile a person may have ejected its disk, and taken it back: then
-        the next check opens it."""
+        """Bring the brick up after a passed health check.
+
+        If the disk was ejected and taken back during the check, the brick is closed, and the next check opens it.
+        """
         if self._absent and self._opened is not None and self._ejected is None and not self._is_lent:
             self._come_up()
 
     # --- stop --------------------------------------------------------------------------------------------------------
 
     async def stop(self) -> None:
-        """Give the brick back. If its disk hangs, the worker thread gives it back when the disk answers."""
+        """Release the brick. If its disk hangs, the worker thread releases it when the disk responds."""
         was_up, self._absent = not self._absent, "stopped"
         self._forget_ejection()
         if was_up:
@@ -646,13 +685,15 @@ class PosixLife(PosixSettings):
             self._watch.checks.close()
 
     async def _written_back(self) -> bool:
-        """Sync what was written, on a thread because it may take long, and wait for the other calls on threads. False
-        if that fails or takes too long."""
+        """Sync the file system and wait for the other calls on threads. Return False on an error or a timeout.
+
+        The sync runs on a thread because it may be slow.
+        """
         brick = self._opened
         assert brick is not None
         with suppress(OSError):
             answer = self._worker.run_anyway(brick.disk.syncfs, brick.fd)
-            if isinstance(answer, ReadyReply):  # a seam without threads: it is done
+            if isinstance(answer, ReadyReply):  # a seam without threads has already run it
                 return True
             with anyio.move_on_after(self.io_timeout):
                 await answer
@@ -676,8 +717,8 @@ class PosixLife(PosixSettings):
         self._unlock_through(fd)
         if not self._on_worker or self._opened is None:
             self._release(fd)
-        elif not self._worker.closed:  # else `stop` closes all files together
-            self._worker.run_anyway(self._release, fd)  # on the thread: after an open of it that is still running
+        elif not self._worker.closed:  # otherwise `stop` closes all files
+            self._worker.run_anyway(self._release, fd)  # queued, so that it follows a pending open of this fd
 
     def _release(self, fd: Fd) -> None:
         slot = fd.slots.pop(self, None)
@@ -693,7 +734,7 @@ class PosixLife(PosixSettings):
             slot.leave(self._open_file_again)
 
     def let_go_of_nameless(self, gfid: Gfid) -> None:
-        """Close a file that has no name any more. Each of its fds opens what has this gfid when it is used next."""
+        """Close an unlinked file. On its next use, each of its fds opens whichever file has this gfid by then."""
         if gfid not in self.brick.unlinked:
             return
         for slot in [slot for slot in self._open_slots if slot.gfid == gfid]:
@@ -701,13 +742,18 @@ class PosixLife(PosixSettings):
             slot.leave(self._open_file_again)
 
     def _open_file_again(self, slot: Slot) -> int:
-        """For a file or directory that was open when the disk left. Returns its new descriptor. EBADF: the disk that is
-        here now does not have it."""
-        raise NotImplementedError  # `Posix` finds objects
+        """Reopen a file or directory that was open when the disk disappeared, and return its new descriptor.
+
+        Raises EBADF if it does not exist on the current disk.
+        """
+        raise NotImplementedError  # implemented by `Posix`, which can resolve objects
 
     def _close(self, slot: Slot, brick: Brick) -> None:
-        """Close a file or directory, also of a brick that is down. Errors are dropped: flush and fsync have reported
-        what matters, and the next start removes what is left of a file without a name."""
+        """Close a file or directory, even if the brick is down.
+
+        Errors are ignored: flush and fsync have reported those that matter, and the next start removes what is left of
+        an unlinked file.
+        """
         self._open_slots.discard(slot)
         descriptor, slot.fd = slot.fd, -1
         try:
@@ -724,7 +770,7 @@ class PosixLife(PosixSettings):
 
 
 def _say_which_brick(error: OSError, directory: str) -> None:
-    """Make an error say which brick it is about: a name inside the brick, or a descriptor, does not."""
+    """Add the brick's directory to an error, because a descriptor or a relative name does not identify the brick."""
     subject = error.filename
     if directory not in str(error):
         about = os.fsdecode(subject) if isinstance(subject, bytes | str) else error.strerror

@@ -1,4 +1,4 @@
-"""The names that one listing of a directory shows from beginning to end."""
+"""A compact snapshot of a directory's entries, for the duration of one listing."""
 
 from __future__ import annotations
 
@@ -7,15 +7,16 @@ from collections.abc import Iterable, Iterator
 from itertools import accumulate
 
 _TAIL = 2
-"""Bytes after each name: a NUL, which no name contains and which sorts first; and the type."""
+"""The bytes that follow each name: a NUL, which occurs in no name and sorts first, and the dirent type."""
 
 
 class ListedNames:
-    """Names with their dirent types, sorted: a reader without an open directory gets a new listing for each page, in
-    the same order.
+    """A sorted list of names with their dirent types.
 
-    All names are kept in one bytes object. An object for each would take ten times the memory. Python could also give
-    little of that back at the close, because the brick caches other objects in between.
+    A reader without an open directory gets a new snapshot for each page, and sorting keeps their order consistent.
+
+    All names share one bytes object. One object per name would take ten times the memory, and Python could return
+    little of it on close, because the brick's cached objects are allocated in between.
     """
 
     __slots__ = ("_ends", "_text")
@@ -26,7 +27,7 @@ class ListedNames:
         self._ends = array("Q", accumulate(map(len, pieces)))
 
     def behind(self, number: int) -> Iterator[tuple[bytes, int]]:
-        """All names after the first `number`."""
+        """Yield the name and type of each entry after the first `number`."""
         ends, text = self._ends, self._text
         start = ends[number - 1] if 0 < number <= len(ends) else 0
         for at in range(number, len(ends)):

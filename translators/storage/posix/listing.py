@@ -1,4 +1,4 @@
-"""storage/posix: directories."""
+"""The directory listing fops of storage/posix."""
 
 from __future__ import annotations
 
@@ -35,20 +35,20 @@ from .places import READ_DIRECTORY
 from .xdata import XdataAnswers
 
 LISTING_BYTES_MAX = 1 << 20
-"""The most bytes that one answer holds, whatever size its reader asks for."""
+"""The maximum size of one reply, regardless of the size requested."""
 ENTRY_BYTES = 24
 ENTRY_BYTES_WITH_IATT = 192
-"""What one entry takes of the size that a caller of readdir allows, besides its name."""
+"""The per-entry overhead, excluding the name, that counts against the size requested from readdir."""
 
 _FILE_KIND = mode_bits.S_IFREG >> 12
 
 
 @define(eq=False)
 class ListingFops:
-    """The fops of `Posix` on directories.
+    """The fops of `Posix` that list directories.
 
-    A listing shows the names that existed when it was begun (offset 0). The offset of an entry is its number in the
-    listing. So a name that is made or removed meanwhile never makes another name appear twice, or not at all.
+    A listing shows the names that existed when it started at offset 0, and an entry's offset is its position in that
+    snapshot. Concurrent creates and removes therefore never cause another name to be repeated or skipped.
     """
 
     node: PosixLife
@@ -62,7 +62,7 @@ class ListingFops:
         return ReadyReply(Acknowledged())
 
     def _open_directory(self, call: Call, loc: Loc, anonymous: bool = False) -> OpenDirectory:
-        """ENOTDIR EACCES."""
+        """Open a directory or a heal index. Raises ENOTDIR or EACCES."""
         index = INDEX_OF_GFID.get(loc.gfid)
         if index is not None:
             if call.uid and not access_checks.exempt(self.node.brick, call):
@@ -85,8 +85,11 @@ class ListingFops:
 
     @retry_with_owner_access
     def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> ReadyReply[Entries]:
-        """Two kinds of entries come without iatt: objects put into the brick by another program that no lookup has
-        given a gfid, and all entries of a directory that the caller may not search."""
+        """List entries with their attributes.
+
+        An entry has no iatt if it was added out of band and no lookup has assigned it a gfid yet, or if the caller may
+        not search the directory.
+        """
 
         def full(slot: OpenDirectory, name: bytes, kind: int, number: int) -> Entry | None:
             return self._full_entry(call, slot, name, kind, number)
@@ -136,7 +139,7 @@ class ListingFops:
         return Entries(found, end=True)
 
     def _named(self, slot: OpenDirectory) -> Iterator[tuple[bytes, int]]:
-        """Every name with its dirent type."""
+        """Yield every name with its dirent type."""
         if slot.index is not None:
             for gfid in self.node.brick.index.listed[slot.index]:
                 yield gfid.text.encode(), _FILE_KIND
@@ -152,14 +155,17 @@ class ListingFops:
         return Entry(name, number, kind)
 
     def _full_entry(self, call: Call, slot: OpenDirectory, name: bytes, kind: int, number: int) -> Entry | None:
-        """None if the name is gone by now. A damaged or unusable object has a name and no attributes, as in
-        `ls -l`: it must not hide the others."""
+        """Build an entry with attributes, or return None if the name no longer exists.
+
+        A damaged or unusable object is listed without attributes, as in `ls -l`, so that it does not hide the other
+        entries.
+        """
         try:
             found = self.node.brick.find_and_repair(slot.gfid, slot.fd, name)
         except FileNotFoundError:
             return None
         except OSError as error:
-            if error.errno == errno.EACCES and call.pid >= 0:  # the directory may be read, but not searched
+            if error.errno == errno.EACCES and call.pid >= 0:  # the directory is readable but not searchable
                 return Entry(name, number)
             if error.errno not in DAMAGED and error.errno not in UNUSABLE:
                 raise
@@ -173,12 +179,12 @@ class ListingFops:
 
 
 def _kind_of(entry: os.DirEntry[str]) -> int:
-    """The dirent type; 0 if it is none of the usual ones, or not known."""
+    """Return the dirent type of a file, directory or symlink, and 0 for any other or unknown type."""
     try:
         if entry.is_file(follow_symlinks=False):
             return 8
         if entry.is_dir(follow_symlinks=False):
             return 4
         return 10 if entry.is_symlink() else 0
-    except OSError:  # the file system keeps no types in its directories, and cannot look at this object
+    except OSError:  # the file system stores no types in directories, and the stat failed
         return 0

@@ -1,4 +1,4 @@
-"""storage/posix: locks. The lock table does the work; here the fd or loc becomes the gfid of an existing object."""
+"""The lock fops of storage/posix. They resolve the fd or loc to an existing gfid and call the lock table."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from .open_files import Slot
 
 @define(eq=False)
 class LockFops:
-    """The fops of `Posix` on locks."""
+    """The lock fops of `Posix`."""
 
     node: PosixLife
     objects: Objects
 
     def flush(self, call: Call, fd: Fd) -> ReadyReply[Acknowledged]:
-        """Releases the caller's locks, and nothing else: contents reach the disk at fsync."""
+        """Release the caller's fcntl locks. Only fsync writes data to the disk."""
         node = self.node
         slot = fd.slots.get(node)
         if slot is None:
@@ -71,6 +71,6 @@ class LockFops:
         return self.node.locks.entrylk(call, domain, gfid, name, command, type)
 
     def open_gfid(self, fd: Fd) -> Gfid:
-        """The object of an fd. If the fd was never opened here, the object must exist."""
+        """Return the gfid of an fd. If the fd was never opened here, the object must exist."""
         slot: Slot | None = fd.slots.get(self.node)
         return self.objects.unopened(fd).gfid if slot is None else slot.gfid

@@ -1,12 +1,13 @@
-"""Making an object: it is complete before its name appears, so a crash leaves all of it or nothing.
+"""Atomic object creation: an object is complete before its name appears, so a crash leaves all of it or nothing.
 
-Files, fifos, devices and symlinks are made as their own handle, get their owner, mode, gfid and attributes, and then
-their name. A handle without a name is an object that does not exist. Directories are made in a folder of the brick, and
-then moved to their place.
+A file, fifo, device or symlink is created at its handle, given its owner, mode, gfid and xattrs, and then linked to its
+name. A handle without a name counts as a nonexistent object. A directory is created in a staging directory and then
+renamed into place.
 
-An object is made directly at its name in two cases: only the kernel can pass something on from the parent (a default
-ACL, the group of a set-group-id directory), or the last step would be refused (hard links, or moving a read-only
-directory as an ordinary user). A crash then leaves an empty object without a gfid, and the next lookup gives it one.
+An object is created directly at its name in two cases: when it inherits something that only the kernel can apply (a
+default ACL, or the group of a set-group-id directory), or when the last step would be refused (no hard links, or an
+unprivileged rename of a read-only directory). A crash then leaves an empty object without a gfid, and the next lookup
+assigns one.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ from .failed_calls import is_at
 from .places import Where, where
 
 Build = Callable[[int, bytes, int], int]
-"""Makes the bare object at (directory descriptor, name, mode). Returns an open descriptor of it, or -1."""
+"""Creates the bare object from (directory descriptor, name, mode). Returns an open descriptor for it, or -1."""
 
 
 @define(eq=False)
 class Making:
-    """One object that is being made."""
+    """The creation of one object."""
 
     brick: Brick
     mirrors: MirrorClients
@@ -47,9 +48,9 @@ class Making:
     mode: int
     build: Build
     inherits_acl: bool
-    """The kernel gives the object its mode, by the default list of the directory."""
+    """Whether the kernel derives the object's mode from the directory's default ACL."""
     file: WholeFile | None = None
-    """The contents of the file, if it gets its name together with them."""
+    """The inline contents of a file, which are written before it gets its name."""
     hidden: int = field(init=False, default=0)
     """1 if the object's handle is a hard link."""
     gfid: Gfid = field(init=False)
@@ -60,9 +61,9 @@ class Making:
     _keeps_group: bool = field(init=False, default=False)
 
     def run(self) -> Iatt:
-        """Make the object. EEXIST the name or the gfid exists; EINVAL no gfid-req.
+        """Create the object. Raises EEXIST if the name or gfid exists, and EINVAL if `gfid-req` is missing.
 
-        For a caller that wants no attributes, the ctime is a little too early.
+        If the caller did not ask for attributes, the returned ctime is slightly too early.
         """
         brick, loc = self.brick, self.loc
         self.gfid, self.xattrs = requested_gfid(self.call), requested_xattrs(self.call)
@@ -75,7 +76,7 @@ class Making:
                 if self.kind != S_IFDIR:
                     if brick.links:
                         return self._make_by_handle()
-                elif brick.privileged or self.mode & S_IWUSR:  # else an ordinary user could not move it
+                elif brick.privileged or self.mode & S_IWUSR:  # otherwise an unprivileged rename would fail
                     return self._make_directory()
             return self._make_in_place()
         except BaseException:
@@ -85,14 +86,13 @@ class Making:
             raise
 
     def _check_free(self) -> None:
-        """EEXIST the name exists. Only a new directory needs this: it is moved to its name, and would replace an empty
-        one."""
+        """Raise EEXIST if the name exists. Only a directory needs this, as its rename would replace an empty one."""
         with suppress(FileNotFoundError):
             self.brick.disk.stat(self.loc.name, dir_fd=self.parent_fd, follow_symlinks=False)
             raise fail(errno.EEXIST, os.fsdecode(self.loc.name))
 
     def _check_gfid(self) -> None:
-        """EEXIST an object has the gfid."""
+        """Raise EEXIST if the gfid is in use."""
         if not self.brick.gfid_is_free(self.gfid):
             raise fail(errno.EEXIST, self.gfid.text)
 
@@ -118,11 +118,11 @@ class Making:
                 self._undo(brick.fd, handle)
                 self._refuse_existing(error, st)
             raise
-        if self.call.attributes or acl.ACCESS in self.xattrs:  # such a list changes the mode
+        if self.call.attributes or acl.ACCESS in self.xattrs:  # an access ACL changes the mode
             st = self._stat(brick.fd, handle)
         brick.learn(gfid, st)
         self.hidden = 1
-        return Iatt(gfid, st, st.st_nlink - 1)  # `st` may be from before it had its name
+        return Iatt(gfid, st, st.st_nlink - 1)  # `st` may predate the link to its name
 
     def _make_directory(self) -> Iatt:
         brick, loc = self.brick, self.loc
@@ -146,20 +146,21 @@ class Making:
         return Iatt(self.gfid, st)
 
     def _has_name_despite(self, error: BaseException, st: os.stat_result | None) -> bool:
-        """A disk may report an error although it has given the name (see failed_calls.py): then the object stays.
-        `st`: its attributes, None if the error came before that step."""
+        """Return whether the object got its name although the disk reported an error. If so, the object is kept.
+
+        `st` is the object's stat result, or None if the error came before the naming step.
+        """
         if st is None or not isinstance(error, OSError):
             return False
         return is_at(self.brick.disk, self.parent_fd, self.loc.name, st)
 
     def _refuse_existing(self, error: BaseException, st: os.stat_result | None) -> None:
-        """EEXIST with the name that the caller knows, in the place of a path below `.glusterfs`."""
+        """Re-raise EEXIST with the caller's name for the object instead of a path below `.glusterfs`."""
         if st is not None and isinstance(error, FileExistsError):
             raise fail(errno.EEXIST, os.fsdecode(self.loc.name)) from error
 
     def _build_apart(self, name: bytes) -> None:
-        """Make the bare object in a folder of the brick. If the disk reports an error, remove the object in case it was
-        made."""
+        """Create the bare object below `.glusterfs`. After a disk error, remove it in case it was created anyway."""
         try:
             self.descriptor = self.build(self.brick.fd, name, self.mode)
         except (FileNotFoundError, FileExistsError):
@@ -174,9 +175,9 @@ class Making:
         return self.brick.disk.rmdir if self.kind == S_IFDIR else self.brick.disk.unlink
 
     def _make_in_place(self) -> Iatt:
-        """Make the object at its name. It gets its handle when `find_and_repair` finds it."""
+        """Create the object directly at its name. `find_and_repair` then creates its handle."""
         name = self.loc.name
-        if self.file is not None:  # a crash would leave a part of it at its name
+        if self.file is not None:  # a crash would leave a partial file at the name
             raise fail(errno.EOPNOTSUPP, os.fsdecode(name))
         self._check_gfid()
         self.descriptor = self.build(self.parent_fd, name, self.mode)
@@ -190,7 +191,10 @@ class Making:
         return found.iatt
 
     def _set_metadata(self, dir_fd: int, name: bytes) -> os.stat_result:
-        """Set owner, mode, gfid and extended attributes. Returns the attributes from before the last two."""
+        """Set the owner, mode, gfid and xattrs, and write any inline contents.
+
+        Return the object's stat result. Without inline contents, it predates the gfid and xattrs.
+        """
         brick, call = self.brick, self.call
         st = self._stat(dir_fd, name)
         is_as_wanted = st.st_mode == self.kind | self.mode and st.st_uid == call.uid and st.st_gid == call.gid
@@ -205,7 +209,7 @@ class Making:
         return self.st
 
     def _set_owner_and_mode(self, dir_fd: int, name: bytes, st: os.stat_result) -> os.stat_result:
-        """`st`: the attributes until now. Returns those from now on."""
+        """Set the owner and mode, given the current stat result. Return the updated one."""
         brick, call = self.brick, self.call
         if brick.privileged:
             uid, gid = call.uid, st.st_gid if self._keeps_group else call.gid
@@ -223,7 +227,7 @@ class Making:
         return st
 
     def _fill(self, file: WholeFile) -> os.stat_result:
-        """Write the contents, and set the times. ENOSPC. Returns the attributes from then on."""
+        """Write the contents, set the times, and return the resulting stat result. May raise ENOSPC."""
         disk, view, done = self.brick.disk, memoryview(file.contents), 0
         while done < len(view):
             done += disk.pwrite(self.descriptor, view[done:] if done else view, done)
@@ -235,7 +239,7 @@ class Making:
         return disk.fstat(self.descriptor)
 
     def _stat(self, dir_fd: int, name: bytes) -> os.stat_result:
-        """The attributes of the object that is being made."""
+        """Stat the object under construction."""
         if self.descriptor >= 0:
             return self.brick.disk.fstat(self.descriptor)
         return self.brick.disk.stat(name, dir_fd=dir_fd, follow_symlinks=False)

@@ -1,4 +1,4 @@
-"""What a change of extended attributes means for the marks of an object. Pure functions."""
+"""Pure functions that compute the effect of an xattr update on an object's changelog counters."""
 
 from __future__ import annotations
 
@@ -18,30 +18,31 @@ Pairs: TypeAlias = tuple[tuple[str, bytes], ...]
 
 @define(eq=False)
 class MarkChange:
-    """Many objects may share one, so nothing in it may be changed."""
+    """A planned xattr update. Instances are shared between objects and must not be modified."""
 
     before: Mapping[str, bytes]
-    """All counters of the object."""
+    """All counters of the object before the update."""
     values: Mapping[str, bytes]
-    """The attributes to set, in this order."""
+    """The xattrs to set, in order."""
     after: dict[str, bytes]
-    """All counters afterwards."""
+    """All counters after the update."""
     indexes: Collection[str]
-    """Those that must list the object afterwards."""
+    """The heal indexes that must list the object after the update."""
     touches_blame: bool
 
 
 def setting(before: Mapping[str, bytes], values: Mapping[str, bytes]) -> MarkChange:
-    """The change that sets these attributes."""
+    """Return the change that sets `values` on an object with the counters `before`."""
     after = {key: value for key, value in {**before, **values}.items() if index_of(key)}
     return MarkChange(before, values, after, marked(after), XATTROP in map(index_of, values))
 
 
 @lru_cache(maxsize=64)
 def counting(kind: XattropKind, before: Pairs, sent: Pairs) -> tuple[dict[str, bytes], MarkChange] | None:
-    """The answer to an xattrop, and its change. Nearly all transactions count alike, so the last results are kept.
+    """Return the reply to an xattrop and the change it makes, or None if a key is not a changelog counter.
 
-    None: not all keys are marks of replication. EPERM ERANGE EINVAL: no xattrop may change one of them.
+    Results are cached, because nearly all transactions apply the same deltas. Raises EPERM, ERANGE or EINVAL for a key
+    that xattrop may not change.
     """
     for key, _ in sent:
         check_counter_name(key)

@@ -1,7 +1,7 @@
-"""Keeps the marks of replication on objects and the heal index consistent with each other.
+"""Changelog counters, kept consistent with the heal index.
 
-Marks are counters in extended attributes. An object enters an index before its first counter there is set, and leaves
-after the last is cleared. So a crash can leave an entry too many, but never one too few.
+The counters are stored in xattrs. An object is added to an index before its first counter for that index is set, and
+removed after the last is cleared. A crash can therefore leave an extra entry but never a missing one.
 """
 
 from __future__ import annotations
@@ -33,32 +33,33 @@ _PRE_OPS = (struct.pack(">3I", 1, 0, 0), struct.pack(">3I", 0, 0, 1))
 
 @define(eq=False)
 class Marks:
-    """Sets and removes extended attributes of a brick's objects; some of them are marks.
+    """Sets and removes xattrs, and updates the heal index for those that are changelog counters.
 
-    A transaction counts twice, before its first change and after its last. In between the brick remembers the counters
-    of an open file, as only this class writes them. Else it reads them: a person may have repaired them by hand.
+    A transaction updates the counters twice, in its pre-op and its post-op. In between, the counters of an open file
+    are cached, because only this class writes them. At other times they are read from disk, because the operator may
+    have repaired them out of band.
     """
 
     metadata: InodeMetadata
     index: DiskIndex
     opens: Mapping[Gfid, int]
-    """The open files."""
+    """The open count of each open file."""
     spare_room: SpareRoom
     _known: dict[Gfid, dict[str, bytes]] = field(factory=dict, init=False)
-    """The counters of open files that are being changed."""
+    """The cached counters of open files with a transaction in progress."""
     unchanged: dict[Gfid, None] = field(factory=dict, init=False)
-    """A healer puts files here whose counters it has read. Each change of a counter takes its file out."""
+    """Files whose counters have not changed since a healer read them. The healer adds them; any update removes them."""
 
     def made(self, gfid: Gfid) -> None:
-        """A file was made without counters, and is open. Its first transaction is about to begin."""
+        """Record that a new open file has no counters. Its first transaction is about to begin."""
         self._known[gfid] = {}
 
     def closed(self, gfid: Gfid) -> None:
-        """A file is no longer open."""
+        """Drop the cached counters of a file that is no longer open."""
         self._known.pop(gfid, None)
 
     def counters(self, gfid: Gfid, at: Where) -> dict[str, bytes]:
-        """The counters of an object. Not to be changed."""
+        """Return an object's counters. The caller must not modify the result."""
         known = self._known.get(gfid)
         return self.metadata.counters(gfid, at) if known is None else known
 
@@ -87,28 +88,28 @@ class Marks:
         return self.metadata.reserving(gfid, at, values, ROOT_CHANGELOG_BYTES if gfid == ROOT_GFID else CHANGELOG_BYTES)
 
     def set(self, gfid: Gfid, at: Where, values: Mapping[str, bytes], flags: int = 0) -> None:
-        """Set attributes. EEXIST ENODATA (by the flags of setxattr(2)) ENOSPC."""
+        """Set xattrs. Raises EEXIST or ENODATA according to the setxattr(2) `flags`, or ENOSPC."""
         if any(map(index_of, values)):
             self.count(gfid, at, setting(self.counters(gfid, at), values), flags)
         else:
             self._set_others(gfid, at, values, flags)
 
     def _set_others(self, gfid: Gfid, at: Where, values: Mapping[str, bytes], flags: int = 0) -> None:
-        """None is a counter. The other notes of a mirror get room on a full disk, too."""
+        """Set xattrs that are not counters. On a full disk, other afr xattrs may also use the ballast."""
         for key in values:
             if key.startswith(AFR_PREFIX):
                 return self.spare_room.lend(partial(self.metadata.set_all, gfid, at, values, flags))
         return self.metadata.set_all(gfid, at, values, flags)
 
     def set_first(self, gfid: Gfid, at: Where, values: Mapping[str, bytes]) -> None:
-        """As `set`, for a new object: it has no counters yet."""
+        """Like `set`, for a new object, which has no counters yet."""
         for key in values:
             if index_of(key):
                 return self.count(gfid, at, setting({}, values))
         return self._set_others(gfid, at, values)
 
     def count(self, gfid: Gfid, at: Where, change: MarkChange, flags: int = 0) -> None:
-        """As `set`, for a caller that has worked out the change."""
+        """Like `set`, for a precomputed change."""
         try:
             self._count(gfid, at, change, flags)
         except OSError as error:
@@ -127,7 +128,7 @@ class Marks:
             else:
                 self.metadata.set_all(gfid, at, change.values, flags)
         except BaseException:
-            self._unlist(gfid, at)  # some attributes may be set: see which counters there are
+            self._unlist(gfid, at)  # some xattrs may have been set, so reread the counters
             raise
         if DIRTY in indexes and gfid in self.opens:
             self._known[gfid] = change.after
@@ -138,7 +139,7 @@ class Marks:
     def _set_sparingly(
         self, gfid: Gfid, at: Where, before: Mapping[str, bytes], values: Mapping[str, bytes], flags: int
     ) -> None:
-        """On a full disk, a counter that becomes zero is removed. That means the same, and gives its block back."""
+        """Set xattrs on a full disk. A zeroed counter is removed, which is equivalent and frees its block."""
         zeros = {key for key, value in values.items() if index_of(key) and not any(value)}
         self.metadata.set_all(gfid, at, {key: values[key] for key in values if key not in zeros}, flags)
         for key in sorted(zeros & before.keys()):
@@ -146,7 +147,7 @@ class Marks:
                 self.metadata.remove(gfid, at, key)
 
     def remove(self, gfid: Gfid, at: Where, name: str) -> None:
-        """Remove an attribute. ENODATA."""
+        """Remove an xattr. Raises ENODATA if it does not exist."""
         if name.startswith(AFR_PREFIX):
             self.spare_room.lend(partial(self.metadata.remove, gfid, at, name))
         else:
@@ -155,14 +156,17 @@ class Marks:
             self._unlist(gfid, at)
 
     def relist(self, gfid: Gfid, at: Where) -> None:
-        """List the object in each index that its counters ask for, and in no other. A power loss may keep a counter
-        and lose the entry. A killed heal leaves entries without counters, which no later heal would remove."""
+        """List the object in exactly the indexes that its counters require.
+
+        A power loss may keep a counter but lose its index entry. A killed heal leaves entries without counters, which
+        no later heal would remove.
+        """
         indexes = marked(self.metadata.counters(gfid, at))
         self.index.add(indexes, gfid)
         self.index.keep(indexes, gfid)
 
     def _unlist(self, gfid: Gfid, at: Where) -> None:
-        """Remove the object from each index that no counter asks for."""
+        """Remove the object from each index that its counters do not require."""
         self.unchanged.pop(gfid, None)
         self._known.pop(gfid, None)
         if any(gfid in self.index.listed[index] for index in INDEXES):

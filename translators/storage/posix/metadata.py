@@ -1,7 +1,7 @@
-"""Where a brick keeps the gfid and the extended attributes of an object.
+"""Storage of an object's gfid and xattrs.
 
-`InodeMetadata` keeps them in extended attributes of the object itself, as GlusterFS does. `SidecarMetadata`
-(sidecar.py) keeps in a database what an ordinary user may not set on files.
+`InodeMetadata` stores them as xattrs of the object itself, as GlusterFS does. `SidecarMetadata` uses a database for
+those that an unprivileged user may not set on files.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from .places import NOWHERE, Found, Place, Where
 
 try:
     import xxhash
-except ImportError:  # not installed: it comes with the extra `fast`
+except ImportError:  # optional: installed by the extra `fast`
     xxhash = None  # type: ignore[assignment]
 
 GFID_KEY = "trusted.gfid"
 PATH_PREFIX = "trusted.gfid2path."
 PATHLESS_MAX = 1 << 16
-"""How many objects without such a key are remembered."""
+"""The size limit of the cache of objects that have no `PATH_PREFIX` key."""
 _ABSENT = frozenset((errno.ENODATA, errno.EOPNOTSUPP))
 
 SMALL_XATTRS = 512
@@ -46,67 +46,70 @@ def stored_size(values: Mapping[str, bytes]) -> int:
 
 @define(eq=False)
 class InodeMetadata:
-    """Keeps everything in extended attributes of the object, in the form of a GlusterFS brick.
+    """Stores all metadata in the object's xattrs, in the format of a GlusterFS brick.
 
-    Every method takes the gfid of the object, and `at`, through which the object can be reached; it may need only one
-    of them. `trusted.gfid2path.*` tells people's tools the names of an object. It is updated where it exists, and never
-    added. Its key contains a hash: without the extra `fast` an old name is removed and the new one is not added.
+    Methods take both the object's gfid and `at`, a path or descriptor for it; an implementation may need only one.
+
+    `trusted.gfid2path.*` lists an object's names for administration tools. It is updated on objects that have it, and
+    never added to others. Its key contains a hash, so without the extra `fast` an old name is removed but the new one
+    is not added.
     """
 
     apart: ClassVar[bool] = False
-    """Whether the metadata are in a file of their own, which must be synced together with the object."""
+    """Whether the metadata is in a separate file, which must be synced together with the object."""
 
     disk: Disk
     _pathless: set[Gfid] = field(factory=set, init=False)
-    """Objects without `trusted.gfid2path.*`. They will not get one, because only this brick writes here."""
+    """Objects without `trusted.gfid2path.*`. They will not gain one, because only this brick writes here."""
 
     def claim(self, at: Where, st: os.stat_result, place: Place) -> tuple[Gfid, bool] | None:
-        """The gfid that is stored with the object, and whether it counts without a handle. None: there is none."""
+        """Return the object's stored gfid and whether it is valid without a handle, or None if there is no gfid."""
         value = self.get(Gfid(), at, GFID_KEY)
         return None if value is None or len(value) != 16 else (Gfid(value), True)
 
     def record(self, gfid: Gfid, at: Where, st: os.stat_result, place: Place, new: bool = False) -> None:
-        """Give an object its gfid. `new`: the object has just been made, and has no attributes yet."""
+        """Store an object's gfid. `new` means that the object was just created and has no xattrs yet."""
         self._set(at, GFID_KEY, gfid)
         if new:
             self._remember_pathless(gfid)
 
     def record_with(self, gfid: Gfid, at: Where, st: os.stat_result, place: Place, values: Mapping[str, bytes]) -> None:
-        """Give a new object its gfid, and these attributes."""
+        """Store the gfid and the initial xattrs of a new object."""
         self.record(gfid, at, st, place, new=True)
         self.set_all(gfid, at, values)
 
     def forget(self, gfid: Gfid) -> None:
-        """The object is gone."""
+        """Drop the metadata of a removed object."""
         self._pathless.discard(gfid)
 
     def restore(self, gfid: Gfid, at: Where, st: os.stat_result, place: Place = NOWHERE) -> None:
-        """Make sure that the object itself says the gfid that its handle says. Only metadata apart from the object can
-        be lost in a power loss, so there is nothing to do here."""
+        """Ensure that an object's stored gfid matches its handle.
+
+        A power loss can separate the two only with a sidecar, so this implementation does nothing.
+        """
 
     def gfids(self, after: Gfid, most: int) -> list[Gfid]:
-        """The next gfids, at most `most`, of which metadata are kept apart from the objects."""
+        """Return up to `most` gfids after `after` whose metadata is stored separately from the objects."""
         return []
 
     def places_of(self, gfid: Gfid) -> list[Place]:
-        """The places where an object may be that has no handle."""
+        """Return the possible locations of an object that has no handle."""
         return []
 
-    # --- names that change -------------------------------------------------------------------------------------------
+    # --- renames and links -------------------------------------------------------------------------------------------
 
     def sync_earlier_move(self, found: Found) -> None:
-        """Called before an object is moved: bring an earlier move to the disk, if only the metadata of that move tell
-        where the object is."""
+        """Before a rename, make the object's previous rename durable if only the metadata records its location."""
 
     def before_rename(self, found: Found, new: Place) -> None:
-        """Record where an object is about to be, so that a crash during the rename loses nothing."""
+        """Record an object's new location in advance, so that a crash during the rename loses nothing."""
 
     def after_rename(self, found: Found, at: Where, old: Place, new: Place) -> None:
         if not found.is_dir:
             self._names_changed(found.gfid, at, gone=old, come=new)
 
     def rename_failed(self, found: Found) -> None:
-        """The object stays where it was."""
+        """Undo `before_rename` after the rename has failed."""
 
     def linked(self, gfid: Gfid, at: Where, new: Place) -> None:
         self._names_changed(gfid, at, gone=None, come=new)
@@ -134,35 +137,39 @@ class InodeMetadata:
             self._pathless.clear()
         self._pathless.add(gfid)
 
-    # --- modes that were widened for a healer (owner_access.py), in an ordinary user's brick only --------------------
+    # --- modes temporarily widened for a healer (unprivileged bricks only) -------------------------------------------
 
     def lend(self, gfid: Gfid, mode: int, wider: int) -> None:
         """Record that an object's mode is about to be widened."""
 
     def lent(self) -> dict[Gfid, tuple[int, int]]:
-        """The recorded objects, each with its former mode and the wider one."""
+        """Return the original and the widened mode of each recorded object."""
         return {}
 
     def taken_back(self, gfid: Gfid) -> None:
-        """The mode is restored."""
+        """Record that the original mode has been restored."""
 
     # --- extended attributes -----------------------------------------------------------------------------------------
 
     def get(self, gfid: Gfid, at: Where, key: str) -> bytes | None:
-        """One attribute; None if the object does not have it."""
+        """Return the value of an xattr, or None if the object does not have it."""
         return self._get(at, key)
 
     def set(self, gfid: Gfid, at: Where, key: str, value: bytes, flags: int = 0) -> None:
-        """EEXIST ENODATA (by the flags of setxattr(2)) ENOSPC; E2BIG the object's xattr space is full."""
+        """Set an xattr.
+
+        Raises EEXIST or ENODATA according to the setxattr(2) `flags`, ENOSPC, or E2BIG if the object's xattr space is
+        full.
+        """
         self._set(at, key, value, flags)
 
     def set_all(self, gfid: Gfid, at: Where, values: Mapping[str, bytes], flags: int = 0) -> None:
-        """Set several attributes, one after the other; all or none if the store can do that."""
+        """Set several xattrs in order, atomically if the store supports that."""
         for key, value in values.items():
             self._set(at, key, value, flags)
 
     def remove(self, gfid: Gfid, at: Where, key: str) -> None:
-        """ENODATA."""
+        """Remove an xattr. Raises ENODATA if it does not exist."""
         self._remove(at, key)
 
     def keys(self, gfid: Gfid, at: Where) -> list[str]:
@@ -176,18 +183,21 @@ class InodeMetadata:
             return []
 
     def all(self, gfid: Gfid, at: Where) -> dict[str, bytes]:
-        """Every attribute that callers may see."""
+        """Return all xattrs except the brick's own bookkeeping."""
         shown = filterfalse(is_bookkeeping, self.keys(gfid, at))
         return {key: value for key in shown if (value := self._get(at, key)) is not None}
 
     def some(self, gfid: Gfid, at: Where, wanted: frozenset[str]) -> dict[str, bytes]:
-        """Those of these attributes that the object has. Most objects have none. So if there are several to ask for,
-        the object's own are listed first: one system call, and none for each attribute that is not there."""
+        """Return those of the `wanted` xattrs that the object has.
+
+        Most objects have none. If several are wanted, the object's xattrs are therefore listed first, which takes one
+        system call instead of one per absent key.
+        """
         keys = wanted if len(wanted) == 1 else wanted.intersection(self.keys(gfid, at))
         return {key: value for key in keys if (value := self.get(gfid, at, key)) is not None}
 
     def counters(self, gfid: Gfid, at: Where) -> dict[str, bytes]:
-        """The marks of replication that an object bears; marks that are not there count as zero."""
+        """Return an object's changelog counters. An absent counter means zero."""
         return self._counters_among(self.keys(gfid, at), at)
 
     def _counters_among(self, keys: Iterable[str], at: Where) -> dict[str, bytes]:
@@ -242,17 +252,17 @@ class InodeMetadata:
                 self._remove(at, PADDING_KEY)
 
     def together(self) -> AbstractContextManager[None]:
-        """Changes made within the context take effect all or none, if the store can do that."""
+        """Return a context whose changes are atomic, if the store supports that."""
         return nullcontext()
 
     def sync(self) -> None:
-        """Bring metadata that are kept apart from the objects to the disk. May be called on any thread."""
+        """Make separately stored metadata durable. May be called on any thread."""
 
     def make_room(self) -> None:
-        """The disk is full: give back what metadata that are kept apart take for a while."""
+        """Free the temporary space of separately stored metadata, because the disk is full."""
 
     def close(self) -> None:
-        """The last call."""
+        """Close the store. No other call may follow."""
 
     def _get(self, at: Where, key: str) -> bytes | None:
         try:
@@ -300,11 +310,11 @@ def _path_value(place: Place) -> bytes:
 
 
 def trusted_allowed(disk: Disk, at: Where, new: bool = False) -> bool:
-    """Whether this process may keep `trusted.*` attributes here.
+    """Return whether this process can store `trusted.*` xattrs here.
 
-    That depends on more than the user id, so it is tried. It is tried with the key that matters most: a mounted
-    GlusterFS volume refuses that one, and takes any other. On a `new` brick the key must also show in a listing,
-    because the marks of replication are found by listing them: NTFS-3G takes such keys, and lists none.
+    That depends on more than the uid, so it is probed. The probe uses the key that matters most, because a mounted
+    GlusterFS volume rejects that one and accepts any other. On a `new` brick the key must also appear in a listing,
+    because changelog counters are found by listing: NTFS-3G accepts such keys but does not list them.
     """
     metadata = InodeMetadata(disk)
     try:

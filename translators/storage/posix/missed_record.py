@@ -1,14 +1,15 @@
-"""The record of the changes that other copies missed, below `.glusterfs/indices`: one symlink for each name.
+"""The on-disk journal of changes that other replicas missed: one symlink per name, below `.glusterfs/indices`.
 
-    entry-changes/<gfid of a directory>/<name>     what stood at a name
-    volgraph-contents/<gfid>                       what the contents of a file were
+    entry-changes/<gfid of a directory>/<name>     the pre-image of a directory entry
+    volgraph-contents/<gfid>                       the pre-image of a file's contents
 
-The text of a symlink is `copies:stood`, with eight digits for each copy. If something else stood there when another
-copy missed it, a comma and the next such part follow. The text is nearly always so short that ext4 keeps it in the
-inode. A symlink that takes a block is removed 100 times as slowly, because that waits for the journal.
+A symlink's target is `replicas:pre-image`, with an eight-digit tag for each replica. If replicas have different
+pre-images, there are several such parts, separated by commas. The target is nearly always short enough for ext4 to
+store it in the inode. A symlink that needs a block takes 100 times as long to remove, because that waits for the file
+system's journal.
 
-GlusterFS uses the first folder too: its bricks put hard links to an empty file there, and its healers take each entry
-for a name that changed.
+GlusterFS also uses `entry-changes`. Its bricks put hard links to an empty file there, and its healers treat each entry
+as a changed name.
 """
 
 from __future__ import annotations
@@ -34,13 +35,16 @@ NAMES = FOLDER + b"/" + ENTRY_CHANGES.encode()
 CONTENTS = FOLDER + b"/volgraph-contents"
 _STAGED = NEW + b"/missed"
 READ_MAX = 4096
-"""So many entries are remembered. A heal reads those of a directory, and soon again to delete them."""
+"""The size of the entry cache. A heal reads a directory's entries, and soon reads them again to delete them."""
 
 
 @define(eq=False)
 class RecordOnDisk(MissedRecord):
-    """`fd` is the brick's `.glusterfs` directory. The gfids that have a record are also kept in memory, so that the
-    record costs nothing as long as no copy is away. That is safe because only this brick writes here."""
+    """The change journal of storage/posix. `fd` is the brick's `.glusterfs` directory.
+
+    The gfids that have entries are also kept in memory, so the journal costs nothing while all replicas are online.
+    That is safe because only this brick writes here.
+    """
 
     disk: Disk
     fd: int
@@ -48,7 +52,7 @@ class RecordOnDisk(MissedRecord):
     _directories: set[Gfid] = field(init=False)
     _files: set[Gfid] = field(init=False)
     _read: dict[bytes, Parts] = field(init=False, factory=dict)
-    """By their paths, the entries that were read last."""
+    """Recently read entries, by path."""
 
     def __attrs_post_init__(self) -> None:
         self._directories, self._files = (_gfids(self._listed(folder)) for folder in (NAMES, CONTENTS))
@@ -87,7 +91,7 @@ class RecordOnDisk(MissedRecord):
         except FileNotFoundError:
             return {}
         except OSError as error:
-            if error.errno != errno.EINVAL:  # not a symlink: GlusterFS made it
+            if error.errno != errno.EINVAL:  # not a symlink: created by GlusterFS
                 raise
             return {EVERY_COPY: UNKNOWN}
         if len(self._read) >= READ_MAX:
@@ -133,7 +137,7 @@ class RecordOnDisk(MissedRecord):
             self.disk.symlink(text, entry, dir_fd=self.fd)
         except OSError:
             with suppress(OSError):
-                self.disk.rmdir(folder, dir_fd=self.fd)  # to GlusterFS an empty one says that no name changed
+                self.disk.rmdir(folder, dir_fd=self.fd)  # GlusterFS reads an empty directory as "no name changed"
             raise
 
     def _drop(self, gfid: Gfid, name: bytes) -> None:
@@ -167,7 +171,7 @@ def _entry(gfid: Gfid, name: bytes) -> bytes:
 
 
 def _gfids(names: Iterable[bytes]) -> set[Gfid]:
-    """The gfids among the names."""
+    """Return the gfids that `names` spell, skipping any other name."""
     found = set()
     for name in names:
         with suppress(ValueError):
@@ -182,9 +186,9 @@ def _text(parts: Parts) -> bytes:
     return ",".join(f"{tags}:{stood.text}" for stood, tags in copies.items()).encode()
 
 
-@lru_cache(maxsize=1024)  # the names that one copy lacked all have the same text
+@lru_cache(maxsize=1024)  # all names that one replica lacked have the same text
 def _parsed(text: str) -> Parts:
-    """Text that names no valid copies counts for every copy."""
+    """Parse a symlink target. A part without valid replica tags applies to every replica."""
     found: dict[str, Stood] = {}
     for part in text.split(","):
         tags, _, stood = part.partition(":")

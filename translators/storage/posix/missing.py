@@ -1,7 +1,8 @@
-"""A directory that is missing, most often as its disk is not mounted: what a person does about it.
+"""Remedies for a missing brick directory, whose usual cause is a disk that is not mounted.
 
-On a disk that is not always mounted, a brick has a folder, such as `photos` for `/mnt/b/photos`. Who mounts the disk at
-that path, and not at `/mnt/b`, finds the folder once more inside it, and a mirror would take its files for new ones.
+On a removable disk a brick is a subdirectory, such as `photos` in `/mnt/b/photos`. If the operator mounts the disk at
+that path instead of `/mnt/b`, the subdirectory appears nested inside it, and a mirror would treat its files as new. The
+advice must therefore name the right mount point.
 """
 
 from __future__ import annotations
@@ -23,28 +24,28 @@ from .mounts import types_by_mount_point
 from .unmounted import missing_by_fstab
 
 EMPTY_DISK = "is empty: mount the right one, or accept this one if it is new"
-"""Says that a new disk may stand where the folder of a brick was. Accepting the copy makes that folder."""
+"""The hint that a new disk may be mounted where the brick was. Accepting the replica creates the brick directory."""
 
 _OF_DESKTOP = re.compile(r"((?:/run)?/media/([^/]+)/[^/]+)(?:/|$)")
-"""Where a desktop mounts a disk: it makes the mount point, and removes it again."""
+"""Matches the mount points that a desktop environment creates and removes automatically."""
 
 
 @frozen
 class Gap:
-    """What is missing of a path."""
+    """The missing part of a path."""
 
     path: str
-    """The whole path, behind all symlinks."""
+    """The full path, with symlinks resolved."""
     above: str
-    """The nearest directory that exists."""
+    """The nearest existing ancestor."""
     is_disk: bool
-    """A disk is mounted at `above`."""
+    """Whether a file system other than the root is mounted at `above`."""
     is_empty: bool
-    """Nothing is in `above`."""
+    """Whether `above` is empty, ignoring the names in `NO_FILES`."""
 
     @classmethod
     def at(cls, disk: Disk, directory: str) -> Gap | None:
-        """None: the directory is there, or cannot be looked for."""
+        """Examine a path. Return None if the directory exists or the path cannot be examined."""
         path = above = os.path.realpath(directory)
         while True:
             try:
@@ -73,7 +74,10 @@ class Gap:
 
 
 def way_back_of(disk: Disk, directory: str, may_be_made: bool = False) -> str:
-    """`may_be_made`: the brick may be new, so that a person has only forgotten to make its directory."""
+    """Return the remedy for a missing directory.
+
+    `may_be_made` means that the brick may be new, and the operator may simply not have created its directory yet.
+    """
     gap = Gap.at(disk, directory)
     if gap is None or may_be_made:
         return f"mount the disk at {directory}{', or mkdir it' if may_be_made else ''}"
@@ -96,7 +100,7 @@ def _mount_at(point: str, path: str) -> str:
 
 
 def _of_desktop(path: str) -> str:
-    """The mount point if a desktop makes it; else ""."""
+    """Return the mount point of `path` if a desktop environment manages it, or ""."""
     found = _OF_DESKTOP.match(path)
     if found is not None:
         with suppress(KeyError):
@@ -105,8 +109,11 @@ def _of_desktop(path: str) -> str:
 
 
 def make_on_empty_disk(disk: Disk, directory: str) -> None:
-    """Make the folder of a brick if an empty disk is mounted above it. Nothing is made in the mount point of a disk
-    that is away: the files would go to the disk of the system. EACCES, with the command for root."""
+    """Create the brick directory if an empty disk is mounted above it.
+
+    Nothing is created in the mount point of an unmounted disk, because the files would go to the system disk. Raises
+    EACCES with the command to run as root.
+    """
     gap = Gap.at(disk, directory)
     if gap is None or not gap.has_empty_disk:
         return

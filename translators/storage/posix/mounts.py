@@ -1,5 +1,4 @@
-"""Finds out the type of the file system that a directory is on without touching that file system, which may hang if its
-server is gone."""
+"""Queries of the mount table. They avoid accessing a network file system, which may hang if its server is gone."""
 
 from __future__ import annotations
 
@@ -13,19 +12,19 @@ from volgraph.graph.disk import Disk
 MAY_HANG = frozenset(
     ("9p", "afs", "autofs", "ceph", "cifs", "davfs", "glusterfs", "lustre", "ncpfs", "nfs", "nfs4", "ocfs2")
 ) | frozenset(("orangefs", "smb3", "smbfs", "virtiofs"))
-"""File systems that wait for a server, by type. Types that begin with `fuse` count too."""
+"""File system types that depend on a server. Most types that begin with `fuse` count as well."""
 
 DISKS = "/sys/dev/block"
-"""Where the kernel lists all disks, by number."""
+"""The directory in which the kernel lists block devices by number."""
 
 LINKS_MAX = 40
-"""As many symlinks as Linux follows in one path."""
+"""The maximum number of symlinks that Linux follows in one path."""
 
 _OCTAL = re.compile(rb"\\([0-7]{3})")
 
 
 def may_hang(disk: Disk, directory: str) -> bool:
-    """Whether a directory is on a file system that waits for a server. False if that cannot be found out."""
+    """Return whether a directory is on a file system that depends on a server, or False if unknown."""
     try:
         kinds = types_by_mount_point(disk.mounts())
         return any(_waits(kind) for kind in _met(disk, os.fsencode(directory), kinds))
@@ -34,7 +33,7 @@ def may_hang(disk: Disk, directory: str) -> bool:
 
 
 def kind_of(disk: Disk, directory: str) -> str:
-    """The type of the file system that a directory is on, as the mount table names it; "" if unknown."""
+    """Return the type of a directory's file system as the mount table names it, or "" if unknown."""
     with suppress(OSError):
         return _met(disk, os.fsencode(directory), types_by_mount_point(disk.mounts()))[-1]
     return ""
@@ -52,10 +51,12 @@ def splits_hard_links(disk: Disk, directory: str) -> bool:
 
 
 def is_pulled_out(disk: Disk, device: int) -> bool:
-    """Whether a disk is gone, though it is still mounted: what the kernel remembers of it can be read for a while.
-    `device`: the `st_dev` of its files. False if that cannot be found out."""
+    """Return whether the disk with the `st_dev` `device` has been unplugged, or False if unknown.
+
+    Such a disk may still be mounted, and its cached data stays readable for a while.
+    """
     major, minor = os.major(device), os.minor(device)
-    if not major:  # no disk of its own, as for tmpfs and btrfs
+    if not major:  # an anonymous device, as for tmpfs and btrfs
         return False
     try:
         disk.stat(DISKS)
@@ -73,12 +74,12 @@ def _waits(kind: str) -> bool:
 
 
 def unescaped(field: bytes) -> bytes:
-    r"""A path of the mount table or of fstab(5), where a space is written as `\040`."""
+    r"""Decode a path from the mount table or fstab(5), where a space is written as `\040`."""
     return _OCTAL.sub(lambda octal: bytes((int(octal[1], 8) & 0xFF,)), field)
 
 
 def types_by_mount_point(table: bytes) -> dict[bytes, str]:
-    """File system types by mount point. If several are mounted at one point, the last one is visible."""
+    """Return file system types by mount point. Of several mounts at one point, the last is the visible one."""
     kinds: dict[bytes, str] = {}
     for line in table.splitlines():
         left, _, right = line.partition(b" - ")
@@ -89,7 +90,7 @@ def types_by_mount_point(table: bytes) -> dict[bytes, str]:
 
 
 def mount_point_of(disk: Disk, directory: str) -> str:
-    """Where the file system of a directory is mounted."""
+    """Return the mount point of a directory's file system."""
     here, points = os.fsencode(os.path.realpath(directory)), types_by_mount_point(disk.mounts())
     while here != b"/" and here not in points:
         here = os.path.dirname(here)
@@ -97,8 +98,10 @@ def mount_point_of(disk: Disk, directory: str) -> str:
 
 
 def _met(disk: Disk, directory: bytes, kinds: dict[bytes, str]) -> list[str]:
-    """The types of the file systems on the way to a directory, up to the first that may hang: nothing beyond that is
-    touched."""
+    """Return the types of the file systems along a path.
+
+    Resolution stops at the first one that may hang, and accesses nothing beyond it.
+    """
     met = [kinds.get(b"/", "")]
     here, rest, links = b"", directory.split(b"/")[::-1], 0
     while rest and not _waits(met[-1]):
@@ -116,7 +119,7 @@ def _met(disk: Disk, directory: bytes, kinds: dict[bytes, str]) -> list[str]:
         try:
             target = disk.readlink(path)
         except OSError as error:
-            if error.errno != errno.EINVAL:  # missing, or not visible: opening the directory will say so
+            if error.errno != errno.EINVAL:  # missing or inaccessible: opening the directory will report it
                 break
             here = path
             continue

@@ -1,7 +1,7 @@
-"""The kernel's word that no directory on a way has been moved, and that nothing was mounted or unmounted.
+"""Kernel notification of directory renames and of changes to the mount table.
 
-inotify(7) has its event ready before the rename returns, and so has the mount table. So a caller that finds no news
-knows that of this very moment: no task has to run, and no time has to pass.
+An inotify(7) event is queued before the rename returns, and the same holds for the mount table. A caller that polls and
+finds no event therefore knows that nothing has moved up to this moment, without a background task or a delay.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ IN_MOVE_SELF = 0x800
 
 
 class MoveWatch:
-    """EMFILE: this user has too many of them."""
+    """A watch on directory renames and mounts. Creating one raises EMFILE if this user has too many."""
 
     def __init__(self) -> None:
         with ExitStack() as opened:
@@ -24,25 +24,27 @@ class MoveWatch:
             opened.callback(os.close, self._events)
             mounts = os.open("/proc/self/mountinfo", os.O_RDONLY)
             opened.callback(os.close, mounts)
-            both = opened.enter_context(select.epoll())  # unlike poll(2), it asks no file while there are no news
+            # Unlike poll(2), epoll queries no file while nothing is pending.
+            both = opened.enter_context(select.epoll())
             both.register(self._events, select.EPOLLIN)
             both.register(mounts, select.EPOLLPRI)
             self.close = opened.pop_all().close
         self.news = both.poll
-        """`news(0, 2)` is empty if nothing has happened. After any other answer, `clear` the watch."""
+        """`news(0, 2)` is empty if nothing has happened. After any other result, call `clear`."""
         self.watched: set[int] = set()
 
     def add(self, fd: int, levels: int) -> None:
-        """Watch an open directory and those above it, so many in all. EACCES; ENOSPC: this user watches too many.
+        """Watch an open directory and its ancestors, `levels` directories in total.
 
-        The lowest comes first: once a directory is watched, it cannot get another parent unnoticed.
+        The deepest is watched first, because a watched directory cannot change its parent unnoticed. Raises EACCES, or
+        ENOSPC if this user has too many watches.
         """
         for level in range(levels):
             path = b"/proc/self/fd/%d" % fd + b"/.." * level
             self.watched.add(c_library.inotify_add_watch(self._events, path, IN_MOVE_SELF))
 
     def clear(self) -> None:
-        """Watch no directory, and drop the news."""
+        """Remove all watches and discard pending events."""
         while self.watched:
             c_library.inotify_rm_watch(self._events, self.watched.pop())
         with suppress(BlockingIOError):

@@ -1,8 +1,8 @@
-"""Finding a directory again that a person has moved on the disk itself.
+"""The search for a directory that was moved out of band.
 
-Its handle leads nowhere until its new name is looked up. If the brick said meanwhile that it is gone, a mirror would
-make it again at the old place, with the same files in it. What is removed or written there would then change the moved
-directory, too. So the brick first searches its directories, and mends the handles of all that have moved.
+Its handle dangles until its new name is looked up. If the brick reported it as gone in the meantime, a mirror would
+recreate it at the old path with the same files. Deletions and writes there would then affect the moved directory too.
+The brick therefore searches its directories first, and repairs the handles of all that have moved.
 """
 
 from __future__ import annotations
@@ -22,35 +22,37 @@ if TYPE_CHECKING:
     from .brick import Brick
 
 SECONDS_MAX = 5.0
-"""The brick does nothing else while it searches."""
+"""The time limit of a search. The brick serves nothing else while it searches."""
 DEPTH_MAX = 128
 COARSE_NS = 10**9
-"""By so much the time of a file may be behind the clock."""
+"""The maximum amount by which a file's timestamp may lag the clock."""
 
 
 @define(eq=False)
 class MovedDirectories:
-    """One search serves a whole tree that was removed by hand, though each of its handles leads nowhere."""
+    """The search state of one brick. One search covers all dangling handles of a tree removed out of band."""
 
     brick: Brick
     _seen: set[Gfid] = field(init=False, factory=set)
-    """The directories that the last search has found."""
+    """The directories found by the last search."""
     _began_ns: int = field(init=False, default=0)
     _gone: set[Gfid] = field(init=False, factory=set)
-    """The directories that were searched for in vain."""
+    """The directories that a search failed to find."""
     _until: float | None = field(init=False, default=None)
-    """When the search must end; None: there is none under way."""
+    """The deadline of the current search, or None if there is none."""
 
     @property
     def follows_a_crash(self) -> bool:
-        """A search is under way on a brick that has not ended well. It may find what a crash has left, and no move by
-        a person."""
+        """Whether a search is running before crash recovery has finished.
+
+        What it finds may then be the result of the crash rather than of an out-of-band move.
+        """
         return self._until is not None and not self.brick.owner.swept
 
     def search_for(self, gfid: Gfid) -> bool:
-        """The handle of this directory leads nowhere. True: the directory was found, and the handle may be mended."""
+        """Search for a directory whose handle dangles. Return True if it was found; its handle may then be repaired."""
         brick = self.brick
-        if self._until is not None or gfid in self._gone or brick.metadata.apart:  # a sidecar goes by names
+        if self._until is not None or gfid in self._gone or brick.metadata.apart:  # a sidecar relies on names
             return False
         handle = brick.handles.stat(gfid)
         if handle is None or (gfid not in self._seen and handle.st_ctime_ns < self._began_ns - COARSE_NS):
@@ -65,7 +67,10 @@ class MovedDirectories:
         return gfid in self._seen
 
     def _visit(self, fd: int, gfid: Gfid, way: tuple[bytes, ...]) -> None:
-        """Search below a directory. Its `gfid` is null if a person has made it. `way`: its names from the root."""
+        """Search below a directory, whose path components from the root are `way`.
+
+        `gfid` is null if the directory was created out of band.
+        """
         brick = self.brick
         with brick.disk.scandir(fd) as entries:
             names = [os.fsencode(entry.name) for entry in entries if entry.is_dir(follow_symlinks=False)]
@@ -73,7 +78,7 @@ class MovedDirectories:
             if self._until is None or time.monotonic() > self._until or len(way) == DEPTH_MAX:
                 return
             if way or name != RESERVED_IN_ROOT:
-                with suppress(OSError):  # this user may not look, or another program is changing the directory
+                with suppress(OSError):  # no permission, or another process is changing the directory
                     self._enter(fd, gfid, (*way, name))
 
     def _enter(self, above: int, parent: Gfid, way: tuple[bytes, ...]) -> None:
@@ -93,7 +98,10 @@ class MovedDirectories:
             brick.disk.close(fd)
 
     def _mend(self, way: tuple[bytes, ...]) -> None:
-        """Look up each name. A directory that a person has made on the way gets a gfid: a handle names its parent."""
+        """Repair the handles along a path by looking up each component.
+
+        An ancestor that was created out of band is assigned a gfid, because a handle refers to its parent by gfid.
+        """
         brick, parent = self.brick, ROOT_GFID
         for name in way:
             found = brick.find_and_repair(parent, brick.directory(parent), name)
@@ -103,6 +111,6 @@ class MovedDirectories:
 
 
 def _any_gfid() -> Gfid:
-    import uuid  # here: few programs need it
+    import uuid  # imported lazily: rarely needed
 
     return Gfid(uuid.uuid4().bytes)

@@ -1,4 +1,4 @@
-"""storage/posix: names. The fops that find, make, remove and move objects."""
+"""The namespace fops of storage/posix: lookup, creation, removal and rename."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ from .trash import remove_tree
 from .xdata import XdataAnswers
 
 RMDIR_TREE = 1
-"""xflags of rmdir: remove the directory with everything in it."""
+"""The rmdir flag that removes a directory recursively."""
 
 
 @define(eq=False)
 class NameFops:
-    """The fops of `Posix` on names."""
+    """The fops of `Posix` on directory entries."""
 
     node: PosixLife
     objects: Objects
@@ -59,12 +59,14 @@ class NameFops:
 
     @retry_with_owner_access
     def lookup(self, call: Call, loc: Loc) -> ReadyReply[LookedUp]:
-        """ENODATA the object was put into the brick by another program, has no gfid, and the call's xdata offers
-        none."""
+        """Look up an object by name or by gfid.
+
+        Raises ENODATA if the object was added out of band and has no gfid, and the call's xdata offers none.
+        """
         brick = self.node.brick
         if not loc.name:
             return ReadyReply(self._lookup_gfid(call, loc.gfid))
-        if loc.parent in INDEX_OF_GFID:  # its entries name objects, but none stands there
+        if loc.parent in INDEX_OF_GFID:  # index entries are gfids of objects, but cannot be looked up
             raise fail(errno.ENOENT, os.fsdecode(loc.name))
         brick.check_place(loc.parent)
         parent_fd = self._parent(loc)
@@ -102,10 +104,10 @@ class NameFops:
         return self.node.brick.adopt(found, parent, requested_gfid(call))
 
     def _index_iatt(self, gfid: Gfid) -> Iatt:
-        """The attributes of a virtual directory of the heal index: those of `.glusterfs`."""
+        """Return the attributes of a virtual heal index directory, which are those of `.glusterfs`."""
         return Iatt(gfid, self.node.disk.fstat(self.node.brick.fd))
 
-    # --- making ------------------------------------------------------------------------------------------------------
+    # --- creating ----------------------------------------------------------------------------------------------------
 
     @retry_with_owner_access
     def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> ReadyReply[Made]:
@@ -125,8 +127,10 @@ class NameFops:
         return ReadyReply(self._make(call, loc, kind, mode, umask, build))
 
     def _make_file(self, call: Call, loc: Loc, mode: int, umask: int, file: WholeFile | None) -> Made:
-        """Make a file, empty or with its contents. It is open meanwhile: by its path each attribute would take three
-        times as long."""
+        """Create a file, empty or with inline contents.
+
+        The file is kept open during creation, because setting each attribute by path would take three times as long.
+        """
 
         def build(dir_fd: int, name: bytes, mode: int) -> int:
             return self.node.disk.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, mode, dir_fd=dir_fd)
@@ -200,7 +204,10 @@ class NameFops:
         return self._made(making, making.run())
 
     def _making(self, call: Call, loc: Loc, parent_fd: int, kind: int, mode: int, umask: int, build: Build) -> Making:
-        """A default access control list of the directory takes the place of the umask. EACCES EPERM ENOSPC."""
+        """Check that the object may be created, and prepare its creation. Raises EACCES, EPERM or ENOSPC.
+
+        If the directory has a default ACL, the umask is not applied.
+        """
         brick = self.node.brick
         inherits_acl = brick.inherits_acl(parent_fd)
         mode &= 0o7777 if inherits_acl else ~umask & 0o7777
@@ -256,14 +263,14 @@ class NameFops:
         try:
             disk.unlink(loc.name, dir_fd=parent_fd)
         except OSError:
-            if is_gone(disk, parent_fd, loc.name):  # see failed_calls.py
+            if is_gone(disk, parent_fd, loc.name):  # the unlink took effect despite the error
                 self._name_gone(found, loc)
             raise
         self._name_gone(found, loc)
         return ReadyReply(Removed(pre, Iatt(loc.parent, disk.fstat(parent_fd)) if pre else None, xdata))
 
     def _to_remove(self, call: Call, loc: Loc) -> Found:
-        """The object that the caller wants to remove, at its name. ENOENT EACCES EPERM."""
+        """Find the entry to remove and check the caller's permission. Raises ENOENT, EACCES or EPERM."""
         parent_fd = self._parent(loc)
         if call.uid:
             access_checks.check_search(self.node.brick, call, parent_fd)
@@ -273,8 +280,11 @@ class NameFops:
         return found
 
     def _stood(self, call: Call, gone: Found | None, moved: Found | None = None) -> Xdata | None:
-        """For callers that ask: what is about to be removed or replaced (`gone`), and what is moved. ESTALE the caller
-        has seen another object there."""
+        """Return the pre-images that `STOOD_KEY` requests, or None if the call does not carry that key.
+
+        `gone` is about to be removed or replaced, and `moved` is about to be renamed. Raises ESTALE if the caller
+        expects different objects.
+        """
         expected = call.asked(STOOD_KEY)
         if expected is None:
             return None
@@ -283,7 +293,7 @@ class NameFops:
         return self.node.brick.missed.stood(shown(gone.iatt) if gone else None, shown(moved.iatt) if moved else None)
 
     def _name_gone(self, found: Found, loc: Loc) -> None:
-        """A name of an object that is not a directory has been removed or replaced."""
+        """Update the bookkeeping after a name of a non-directory was removed or replaced."""
         if found.names_left <= 1:
             self.node.brick.clean_up(found)
         elif found.hidden:
@@ -291,7 +301,7 @@ class NameFops:
             self.node.brick.metadata.unlinked(found.gfid, at, (loc.parent, loc.name))
 
     def _unlist(self, call: Call, loc: Loc) -> Removed:
-        """Remove an entry of a heal index. An object that still bears marks is listed again at its next xattrop."""
+        """Remove a heal index entry. An object that still has nonzero counters is listed again at its next xattrop."""
         if call.uid and not access_checks.exempt(self.node.brick, call):
             raise fail(errno.EACCES, os.fsdecode(loc.name))
         index = self.node.brick.index
@@ -306,7 +316,7 @@ class NameFops:
 
     @retry_with_owner_access
     def rmdir(self, call: Call, loc: Loc, xflags: int = 0) -> ReadyReply[Removed]:
-        """`xflags` 1: with everything in it."""
+        """Remove a directory, recursively if `xflags` includes `RMDIR_TREE`."""
         brick = self.node.brick
         found = self._to_remove(call, loc)
         parent_fd = found.dir_fd
@@ -316,7 +326,7 @@ class NameFops:
         pre = self._parent_iatt(call, loc.parent, parent_fd)
         if xflags & RMDIR_TREE:
             if call.uid and not access_checks.exempt(brick, call):
-                raise fail(errno.EPERM, os.fsdecode(loc.name))  # it would remove what belongs to other users
+                raise fail(errno.EPERM, os.fsdecode(loc.name))  # it could remove other users' files
             remove_tree(brick, found)
         else:
             disk, name = self.node.disk, loc.name
@@ -328,7 +338,7 @@ class NameFops:
                 raise failed
         return ReadyReply(Removed(pre, self._parent_iatt(call, loc.parent, parent_fd), xdata))
 
-    # --- moving ------------------------------------------------------------------------------------------------------
+    # --- renaming ----------------------------------------------------------------------------------------------------
 
     @retry_with_owner_access
     def rename(self, call: Call, old: Loc, new: Loc) -> ReadyReply[Renamed]:
@@ -340,7 +350,7 @@ class NameFops:
         source = brick.find_and_repair(old.parent, old_fd, old.name)
         target = brick.find_if_there(new.parent, new_fd, new.name)
         pre_old, pre_new = self._parent_iatts(call, old, old_fd, new, new_fd) if call.attributes else (None, None)
-        moves = target is None or target.st.st_ino != source.st.st_ino  # else both are names of one file
+        moves = target is None or target.st.st_ino != source.st.st_ino  # otherwise both are links to one file
         if moves and call.uid:
             access_checks.check_rename(brick, call, source, (old_fd, new_fd), target)
         xdata = self._stood(call, target, source) if call.xdata else None
@@ -353,9 +363,12 @@ class NameFops:
         return ReadyReply(Renamed(Iatt(source.gfid, st, source.hidden), pre_old, post_old, pre_new, post_new, xdata))
 
     def _move(self, source: Found, target: Found | None, new_fd: int, old: Loc, new: Loc) -> None:
-        """The new handle of a directory is staged before the rename, and put into force after it. So a failed rename
-        changes nothing, and the next lookup of the name repairs a crash in between. The rename cannot be undone: all
-        later steps are taken, even if one of them fails."""
+        """Rename an object and update its handle and metadata.
+
+        A directory's new handle is staged before the rename and committed after it. A failed rename therefore changes
+        nothing, and the next lookup of the name repairs a crash in between. The rename cannot be undone, so all later
+        steps run even if one of them fails.
+        """
         brick, place = self.node.brick, (new.parent, new.name)
         brick.metadata.sync_earlier_move(source)
         staged = brick.handles.stage(source.gfid, place) if source.is_dir and source.gfid != NULL_GFID else None
@@ -399,7 +412,7 @@ class NameFops:
     # --- parents -----------------------------------------------------------------------------------------------------
 
     def _parent(self, loc: Loc) -> int:
-        """The open directory that `loc` names something in. Checks the name too."""
+        """Validate the name in `loc`, and return the descriptor of its parent directory."""
         if loc.parent in INDEX_OF_GFID:
             raise fail(errno.EPERM, os.fsdecode(loc.name))
         fd = self.node.brick.directory(loc.parent)
@@ -417,7 +430,10 @@ class NameFops:
 
 
 def _or_enotempty(loc: Loc, call: Callable[[], None], happened: Callable[[], bool]) -> OSError | None:
-    """As `attempt`, for a call that needs an empty directory. ENOTEMPTY, for which some file systems say EEXIST."""
+    """Like `attempt`, for a call that needs an empty directory.
+
+    Some file systems return EEXIST for a non-empty one, which is raised as ENOTEMPTY.
+    """
     try:
         return attempt(call, happened)
     except FileExistsError as error:

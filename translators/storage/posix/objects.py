@@ -1,4 +1,4 @@
-"""What a fop acts on: the object of a loc, or of an fd."""
+"""Resolution of a loc or an fd to the object that a fop acts on."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from .owner_access import retry_with_owner_access
 from .places import READ_DIRECTORY, READ_FILE, Found, Where
 
 OPEN_AGAIN = Call(pid=-1)
-"""Not the caller's: the rights were checked at the first open, and the mode of the file may have changed since."""
+"""The internal call that reopens a file. Permissions were checked at the first open, and the mode may have changed."""
 
 
 class Reached:
-    """A way to the attributes of an object. A `descriptor` that was opened for it is closed at the end."""
+    """A context that provides access to an object's xattrs, and on exit closes any `descriptor` opened for that."""
 
     __slots__ = ("_descriptor", "_disk", "_where")
 
@@ -42,13 +42,13 @@ class Reached:
 
 @define(eq=False)
 class Objects:
-    """Finds and opens the objects of a brick. `open_slots`: the files and directories that callers have open."""
+    """Finds and opens the objects of a brick. `open_slots` holds the files and directories that callers have open."""
 
     node: PosixLife
     open_slots: set[Slot]
 
     def found(self, loc: Loc) -> Found:
-        """The object of a loc, by gfid, else by name. ESTALE; ENOENT; EINVAL the loc has neither."""
+        """Resolve a loc by gfid, or by name if it has no gfid. Raises ESTALE, ENOENT, or EINVAL if it has neither."""
         brick = self.node.brick
         if loc.gfid != NULL_GFID or not loc.name:
             return brick.find(loc.gfid)
@@ -59,7 +59,7 @@ class Objects:
     # --- open files --------------------------------------------------------------------------------------------------
 
     def keep(self, fd: Fd, slot: Slot) -> None:
-        """Make `slot` what `fd` stands for at this node."""
+        """Register `slot` as this node's state for `fd`."""
         node = self.node
         fd.slots[node] = slot
         self.open_slots.add(slot)
@@ -79,7 +79,10 @@ class Objects:
 
     @retry_with_owner_access
     def open_file(self, call: Call, found: Found, flags: int) -> OpenFile:
-        """Open a file. EISDIR; ELOOP ENXIO neither a file nor a directory, which is never opened; EACCES."""
+        """Open a regular file. Other types are never opened.
+
+        Raises EISDIR for a directory, ELOOP for a symlink, ENXIO for any other type, or EACCES.
+        """
         if not found.is_file:
             code = errno.EISDIR if found.is_dir else errno.ELOOP if found.is_symlink else errno.ENXIO
             raise fail(code, found.gfid.text)
@@ -93,7 +96,7 @@ class Objects:
         return OpenFile(descriptor, found.gfid, flags, found.hidden)
 
     def open_again(self, slot: Slot) -> int:
-        """Open a file or directory whose disk was away. EBADF: it is no longer there."""
+        """Reopen a file or directory after its disk has returned. Raises EBADF if it no longer exists."""
         brick = self.node.brick
         if isinstance(slot, OpenDirectory) and slot.index is not None:
             descriptor = self.node.disk.dup(brick.fd)
@@ -112,27 +115,27 @@ class Objects:
         self.open_slots.add(slot)
         return descriptor
 
-    # --- fds that were never opened here -----------------------------------------------------------------------------
+    # --- anonymous fds -----------------------------------------------------------------------------------------------
 
     def unopened(self, fd: Fd) -> Found:
-        """The object of an fd that was never opened here: also a file without a name that a caller has open. ESTALE."""
+        """Resolve an fd that was never opened here, which may refer to an unlinked open file. May raise ESTALE."""
         return self.still_open(fd.gfid) or self.node.brick.find(fd.gfid)
 
     def still_open(self, gfid: Gfid) -> Found | None:
-        """A file without a name that a caller still has open."""
+        """Return an unlinked file that a caller still has open, or None."""
         brick = self.node.brick
         if gfid not in brick.unlinked:
             return None
         name = unlinked_name(gfid)
         try:
             st = self.node.disk.stat(name, dir_fd=brick.fd, follow_symlinks=False)
-        except FileNotFoundError:  # it never had a handle, so only its own fds reach it
+        except FileNotFoundError:  # it never had a handle, so only its own fds can reach it
             return None
         return Found(gfid, brick.fd, name, st, 1)
 
     @contextmanager
     def anonymous(self, call: Call, fd: Fd, flags: int) -> Iterator[OpenFile]:
-        """Open the object by its gfid for one fop, for an fd that was never opened here."""
+        """Open the object of an fd that was never opened here, for the duration of one fop."""
         found = self.unopened(fd)
         disk = self.node.disk
         if call.uid:
@@ -149,9 +152,11 @@ class Objects:
     # --- attributes --------------------------------------------------------------------------------------------------
 
     def reached(self, found: Found) -> Reached:
-        """The cheapest way to several attributes of an object: an open descriptor, because each access by a path costs
-        more than the open of a file. A file that this user may not read is reached by its path, and so is a directory
-        that is not open yet."""
+        """Return the cheapest access to several xattrs of an object.
+
+        That is a descriptor, because each access by path costs more than opening the file. A path is used for a file
+        that this user may not read, and for a directory that is not open yet.
+        """
         brick, kind = self.node.brick, S_IFMT(found.st.st_mode)
         if kind == S_IFREG and not brick.metadata.apart:
             try:

@@ -1,6 +1,6 @@
-"""storage/posix in `io-mode worker`: each fop runs on the brick's own thread, and is answered later.
+"""`io-mode worker`: every fop runs on the brick's worker thread and replies asynchronously.
 
-Locks stay on the event loop, where callers wait for them. The thread only finds out whether the object exists.
+Locks stay on the event loop, where callers wait for them. For a lock fop the thread only checks that the object exists.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ R = TypeVar("R")
 
 @define(eq=False)
 class WorkerFops:
-    """Sends fops to the worker thread."""
+    """Dispatches fops to the worker thread."""
 
     node: PosixLife
     objects: Objects
@@ -44,7 +44,7 @@ class WorkerFops:
     """The ident of the worker thread, once it has run a fop."""
 
     def sending(self, fops: FopTable) -> FopTable:
-        """The same fops, run on the worker thread; those on locks stay here."""
+        """Wrap `fops` to run on the worker thread. Lock fops stay on the event loop."""
         return {name: partial(self._send, fop) for name, fop in fops.items()} | {
             "flush": self._flush,
             "lk": self._lk,
@@ -61,7 +61,7 @@ class WorkerFops:
         return self.node.run_on_worker(self._done, fop, args, kwargs)
 
     def _done(self, fop: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Run a fop on the worker thread, where it never waits."""
+        """Run a fop on the worker thread, where its reply is always ready immediately."""
         self._thread = get_ident()
         return fop(*args, **kwargs).value
 
@@ -102,8 +102,10 @@ class WorkerFops:
     def _with_object(
         self, target: Loc | Fd, unlocking: bool, act: Callable[[Gfid], ReadyReply[R] | ReplyFuture[R]]
     ) -> ReadyReply[R] | ReplyFuture[R]:
-        """Act on the object's gfid, once the thread has found it. For an fd that is open here, and for an unlock, the
-        object is not looked up."""
+        """Call `act` with the object's gfid once the worker thread has resolved it.
+
+        An unlock, or an fd that is open here, needs no resolution.
+        """
         self.node.check_up()
         if isinstance(target, Fd) and self.node in target.slots:
             return act(self.objects.gfid_of(target))
@@ -123,7 +125,7 @@ class WorkerFops:
 def _act_on_found(
     found: ReplyFuture[Gfid], act: Callable[[Gfid], ReadyReply[R] | ReplyFuture[R]], answer: ReplyFuture[R]
 ) -> None:
-    """Go on with what the thread has found, and pass on the outcome."""
+    """Call `act` with the resolved gfid, and forward the outcome to `answer`."""
     try:
         acted = act(found.result())
     except BaseException as error:

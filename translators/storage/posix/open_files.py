@@ -1,4 +1,4 @@
-"""What an fd is at a brick: an open file, or an open directory."""
+"""The per-fd state of a brick: open files and open directories."""
 
 from __future__ import annotations
 
@@ -12,20 +12,22 @@ from volgraph.graph.lazy_attrs import define
 from .listed_names import ListedNames
 
 OPEN_FLAGS = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | os.O_SYNC | os.O_NOATIME
-"""The flags of an open that reach the file system. O_DIRECT does not, because it would require aligned buffers of
-callers."""
+"""The open flags that take effect. O_DIRECT is not, because callers would have to supply aligned buffers."""
 WRITING = os.O_WRONLY | os.O_RDWR
 O_SYNC = os.O_SYNC
 
 
 class Returning:
-    """A slot whose disk may leave and come back. Meanwhile the slot has no `fd`. The first fop that reads it then opens
-    the file anew, and the others need no check for this."""
+    """A slot that survives the removal and return of its disk.
+
+    The `fd` attribute is deleted when the disk goes. The first access to it reopens the file, so fops need no explicit
+    check.
+    """
 
     __slots__ = ("_open",)
 
     def leave(self, open: Callable[[Any], int]) -> None:
-        """The file has been closed. `open` opens it when the disk is back."""
+        """Mark the file as closed. `open` will reopen it when the disk is back."""
         self._open = open
         del self.fd
 
@@ -42,9 +44,9 @@ class Returning:
 
 @define(eq=False)
 class OpenFile(Returning):
-    """The slot of an fd that is an open file. `fd` is -1 once it is closed.
+    """The slot of an open file. `fd` is -1 once it is closed.
 
-    O_SYNC in `flags` is not passed to the kernel: a write is synced on a thread before it is answered.
+    O_SYNC in `flags` is not passed to the kernel. Instead, each write is synced on a thread before the reply.
     """
 
     fd: int
@@ -55,8 +57,10 @@ class OpenFile(Returning):
 
 @define(eq=False)
 class OpenDirectory(Returning):
-    """The slot of an fd that is an open directory. `names` is the listing under way; `index` names a heal index, if the
-    directory stands for one."""
+    """The slot of an open directory.
+
+    `names` is the listing in progress. `index` is the name of the heal index that a virtual directory represents.
+    """
 
     fd: int
     gfid: Gfid

@@ -1,4 +1,4 @@
-"""Opening a brick directory: its owner, its format, and repairs after a crash."""
+"""Opening a brick directory: locking, format checks and crash recovery."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from .unmounted import check_mounted
 log = logging.getLogger("volgraph.posix")
 
 MODE_FILE = b"volgraph.metadata"
-"""The file that says where the brick keeps its metadata: `xattr` or `sidecar`."""
+"""The file that records the brick's metadata mode: `xattr` or `sidecar`."""
 
 NO_SYMLINKS = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS))
 """The errors of file systems without symlinks."""
@@ -56,12 +56,18 @@ def open_brick(
     claimed: Owner | None = None,
     has_door: bool = False,
 ) -> Brick:
-    """Open a brick; make it one on first use. With `or_read`, a brick that cannot be written is opened as it is.
-    `claimed`: the lock of the brick, if it was taken before. `has_door`: see `Owner`.
+    """Open a brick, initializing the directory on first use.
 
-    FileNotFoundError; NotADirectoryError; EBUSY in use; EINVAL its metadata are not kept as `metadata` (auto, xattr,
-    sidecar) asks, or cannot be kept so here, or it belongs to another volume than `volume_id`; ENODATA it belongs to no
-    volume; ENODEV it would be new, and its disk is not mounted, or mounted at the wrong place; EROFS.
+    With `or_read`, a brick that cannot be written is opened read-only and unchanged. `claimed` is the brick's lock, if
+    it is already held. For `has_door`, see `Owner`.
+
+    Besides `FileNotFoundError`, `NotADirectoryError` and EROFS, this raises:
+
+    - EBUSY if the brick is in use.
+    - EINVAL if its metadata mode conflicts with `metadata` (auto, xattr or sidecar) or is unsupported here, or if it
+      belongs to a volume other than `volume_id`.
+    - ENODATA if `volume_id` is given and the directory belongs to no volume.
+    - ENODEV if the brick would be new and its disk is not mounted, or is mounted at the wrong place.
     """
     try:
         return _open(disk, directory, metadata, volume_id, new_gfid, claimed, has_door)
@@ -70,7 +76,7 @@ def open_brick(
             raise
         refused = error
     try:
-        from .read_only_disk import ReadOnlyDisk  # here: few programs need it
+        from .read_only_disk import ReadOnlyDisk  # imported lazily: rarely needed
 
         refusing = ReadOnlyDisk(disk, IN_LOWER_LAYER) if refused.strerror == IN_LOWER_LAYER else ReadOnlyDisk(disk)
         brick = _open_to_read(refusing, directory, metadata, volume_id, new_gfid)
@@ -134,7 +140,7 @@ def _open(
 def _open_to_read(
     disk: Disk, directory: str, metadata: str, volume_id: str | None, new_gfid: Callable[[], Gfid]
 ) -> Brick:
-    """Open a brick without changing it: nothing is made or repaired."""
+    """Open a brick read-only, without creating or repairing anything."""
     with ExitStack() as undo:
         root_fd = _root(disk, directory, volume_id, undo)
         try:
@@ -167,7 +173,7 @@ def _assembled(
 
 
 def _root(disk: Disk, directory: str, volume_id: str | None, undo: ExitStack) -> int:
-    """Open the directory. ENODATA EINVAL it does not belong to the volume `volume_id`."""
+    """Open the brick directory. Raises ENODATA or EINVAL if it does not belong to the volume `volume_id`."""
     root_fd = disk.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     undo.callback(disk.close, root_fd)
     if volume_id is not None:
@@ -176,7 +182,7 @@ def _root(disk: Disk, directory: str, volume_id: str | None, undo: ExitStack) ->
 
 
 def _is_new(disk: Disk, root_fd: int) -> bool:
-    """Whether the directory has never been a brick."""
+    """Return whether the directory has never been a brick."""
     with suppress(FileNotFoundError):
         disk.stat(RESERVED_IN_ROOT, dir_fd=root_fd, follow_symlinks=False)
         return False
@@ -184,8 +190,10 @@ def _is_new(disk: Disk, root_fd: int) -> bool:
 
 
 def _inside(disk: Disk, root_fd: int, undo: ExitStack) -> int:
-    """Open the brick's `.glusterfs` directory. EACCES: it belongs to another user. It is closed to others because it
-    leads to all files of the brick, whatever their modes are."""
+    """Open the brick's `.glusterfs` directory. Raises EACCES if it belongs to another user.
+
+    The directory is private because its handles give access to all files of the brick, regardless of their permissions.
+    """
     try:
         fd = disk.open(RESERVED_IN_ROOT, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=root_fd)
     except PermissionError:
@@ -197,8 +205,10 @@ def _inside(disk: Disk, root_fd: int, undo: ExitStack) -> int:
 
 
 def _check_symlinks(disk: Disk, directory: str, root_fd: int, fd: int) -> None:
-    """Refuse a file system without symlinks, which are the handles of directories, before anything else is made there.
-    EINVAL."""
+    """Raise EINVAL if the file system lacks symlinks, which directory handles need.
+
+    This runs before anything else is created there.
+    """
     with suppress(FileNotFoundError):
         disk.stat(handle_name(ROOT_GFID), dir_fd=fd, follow_symlinks=False)
         return
@@ -209,7 +219,7 @@ def _check_symlinks(disk: Disk, directory: str, root_fd: int, fd: int) -> None:
     except OSError as error:
         if error.errno not in NO_SYMLINKS:
             raise
-        with suppress(OSError):  # fails if an earlier version of volgraph left more in it
+        with suppress(OSError):  # fails if an earlier version of volgraph left files in it
             disk.rmdir(RESERVED_IN_ROOT, dir_fd=root_fd)
         kind = kind_of(disk, directory) or "unknown"
         raise fail(
@@ -268,7 +278,7 @@ def _merge_signs(disk: Disk, fd: int, path: bytes) -> tuple[bool, bool]:
 
 
 def _give_new(disk: Disk, root_fd: int, fd: int) -> None:
-    """A brick that root makes in a user's directory belongs to that user, who could not open it otherwise."""
+    """When root creates a brick in a user's directory, give `.glusterfs` to that user so that they can open it."""
     st = disk.fstat(root_fd)
     if os.geteuid() == 0 and disk.fstat(fd).st_uid != st.st_uid:
         disk.chown(itself(fd), st.st_uid, st.st_gid)
@@ -282,7 +292,7 @@ def _never_a_brick(directory: str) -> OSError:
 
 
 def _check_volume(disk: Disk, directory: str, root_fd: int, wanted: str) -> None:
-    """Check the volume before anything is made: the directory may be the empty mount point of a missing disk."""
+    """Check the volume id before anything is created: the directory may be the mount point of a missing disk."""
     found = InodeMetadata(disk).get(ROOT_GFID, itself(root_fd), VOLUME_ID_KEY)
     if found is None:
         raise fail(
@@ -299,17 +309,19 @@ def _check_volume(disk: Disk, directory: str, root_fd: int, wanted: str) -> None
 def _store(disk: Disk, directory: str, mode: str, read_only: bool = False) -> InodeMetadata:
     if mode == "xattr":
         return InodeMetadata(disk)
-    from . import sidecar  # here: SQLite takes long to import, and a brick with xattrs does without it
+    from . import sidecar  # imported lazily: SQLite is slow to import, and an xattr brick does not need it
 
     return sidecar.SidecarMetadata(disk, f"{directory}/{RESERVED_IN_ROOT.decode()}/{sidecar.FILE_NAME}", read_only)
 
 
-# --- which metadata ---------------------------------------------------------------------------------------------------
+# --- metadata mode ---------------------------------------------------------------------------------------------------
 
 
 def _metadata_mode(disk: Disk, directory: str, root_fd: int, fd: int, wanted: str) -> str:
-    """How this brick keeps its metadata: as recorded; on first use as `wanted` says, where `auto` chooses what works
-    here."""
+    """Determine, record and return the brick's metadata mode.
+
+    An existing brick keeps its recorded mode. A new one uses `wanted`, where `auto` selects a mode that works here.
+    """
     recorded = _recorded_mode(disk, root_fd, fd)
     _check_mode(directory, recorded, wanted)
     allowed = trusted_allowed(disk, itself(fd), new=not recorded)
@@ -348,8 +360,10 @@ def _not_for_us(directory: str) -> OSError:
 
 
 def _recorded_mode(disk: Disk, root_fd: int, fd: int) -> str:
-    """How the brick says that it keeps its metadata; "" if it is new. A brick made by GlusterFS has no such record, and
-    is `xattr`."""
+    """Return the brick's recorded metadata mode, or "" if it is new.
+
+    A brick created by GlusterFS has no record and uses `xattr`.
+    """
     try:
         file = disk.open(MODE_FILE, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=fd)
     except FileNotFoundError:
@@ -396,7 +410,7 @@ def _make_folders(disk: Disk, fd: int) -> None:
 
 
 def _links_work(disk: Disk, fd: int) -> bool:
-    """Whether hard links work here, tried on a file of the brick's own: some file systems refuse them to every user."""
+    """Probe for hard link support with a scratch file. Some file systems refuse hard links to every user."""
     probe, second = NEW + b"/probe", NEW + b"/probe.link"
     for name in (probe, second):
         with suppress(FileNotFoundError):
@@ -406,7 +420,7 @@ def _links_work(disk: Disk, fd: int) -> bool:
     except OSError as error:
         if error.errno != errno.ENOSPC:
             raise
-        return True  # as nearly everywhere. A disk without free inodes has to open, or nothing could be removed there
+        return True  # the usual case. A disk without free inodes must still open, or nothing could be deleted from it
     try:
         disk.link(probe, second, src_dir_fd=fd, dst_dir_fd=fd, follow_symlinks=False)
         disk.unlink(second, dir_fd=fd)
@@ -420,20 +434,22 @@ def _links_work(disk: Disk, fd: int) -> bool:
 
 
 def _mark_root(brick: Brick, directory: str) -> None:
-    """Give the root its fixed gfid. A directory with another gfid lies inside a brick, and cannot be one itself.
-    EINVAL."""
+    """Set the root's fixed gfid.
+
+    Raises EINVAL if the directory has another gfid, which means that it is inside another brick.
+    """
     at = itself(brick.root_fd)
     known = brick.metadata.get(ROOT_GFID, at, GFID_KEY)
     if known is None:
-        drop_handles_without_gfid(brick)  # first: if this is cut off, the next start does the rest
+        drop_handles_without_gfid(brick)  # first, so that the next start resumes if this is interrupted
         brick.metadata.set(ROOT_GFID, at, GFID_KEY, ROOT_GFID)
-        if brick.owner.ended_cleanly:  # it has been in use before
+        if brick.owner.ended_cleanly:  # the brick has been used before
             log.warning(
                 "brick %s was copied without its extended attributes, so it takes its files for new ones: if the"
                 " original still exists, copy it again with cp -a or rsync -aHAX",
                 directory,
             )
-            brick.owner.swept = False  # each handle has become a second copy of its file
+            brick.owner.swept = False  # each handle has become a separate copy of its file
     elif known != ROOT_GFID:
         raise fail(errno.EINVAL, f"{directory} is a directory inside another brick: its gfid is not the root's")
     if not brick.links:
@@ -441,8 +457,10 @@ def _mark_root(brick: Brick, directory: str) -> None:
 
 
 def _mend(brick: Brick) -> None:
-    """Repair what a crash left in the folders of `.glusterfs`: widened modes, open files without a name, objects half
-    made or half moved. The sweep (sweeping.py) checks the handles later."""
+    """Recover from a crash: restore widened modes, and clean up unlinked files and interrupted creates and renames.
+
+    The sweep checks the handles later.
+    """
     for gfid in brick.metadata.lent():
         take_back(brick, gfid)
     _empty(brick, UNLINKED, _end_unlinked)
@@ -460,7 +478,7 @@ def _empty(brick: Brick, folder: bytes, end: Callable[[Brick, bytes, os.stat_res
 
 
 def _end_unlinked(brick: Brick, path: bytes, st: os.stat_result) -> None:
-    """Remove a file that was open and had no name. If the disk has kept a name of the file, give its handle back."""
+    """Remove a file that was unlinked while open. If one of its names survived the crash, restore its handle."""
     gfid = _gfid_at_end(path)
     if gfid is not None and st.st_nlink > 1 and brick.handles.stat(gfid) is None:
         brick.disk.rename(path, brick.handles.prepare(gfid), src_dir_fd=brick.fd, dst_dir_fd=brick.fd)
@@ -471,7 +489,7 @@ def _end_unlinked(brick: Brick, path: bytes, st: os.stat_result) -> None:
 
 
 def _end_unfinished(brick: Brick, path: bytes, st: os.stat_result) -> None:
-    """Remove an unfinished object. A staged handle of a directory that has already moved is put into force."""
+    """Remove an unfinished object, or commit the staged handle of a directory whose rename has completed."""
     if mode_bits.S_ISDIR(st.st_mode):
         in_trash = LANDFILL + b"/" + path.rpartition(b"/")[2]
         brick.disk.rename(path, in_trash, src_dir_fd=brick.fd, dst_dir_fd=brick.fd)
@@ -487,7 +505,7 @@ def _end_unfinished(brick: Brick, path: bytes, st: os.stat_result) -> None:
 
 
 def _has_moved(brick: Brick, gfid: Gfid, staged: bytes) -> bool:
-    """Whether the directory stands where its staged handle says."""
+    """Return whether the directory is at the location that its staged handle names."""
     place = brick.handles.place_in(staged)
     if place is None:
         return False

@@ -1,5 +1,7 @@
-"""One owner at a time: a process holds a brick directory by a lock on `.glusterfs/volgraph.owner`. The file names the
-process, and says whether others may use the brick through it."""
+"""Exclusive ownership of a brick, by a lock on `.glusterfs/volgraph.owner`.
+
+The file identifies the owning process, and records whether other processes may use the brick through it.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +22,15 @@ from ..name_rules import RESERVED_IN_ROOT
 FOLDER = os.fsdecode(RESERVED_IN_ROOT)
 FILE_NAME = b"volgraph.owner"
 SOCKET_NAME = b"volgraph.sock"
-"""The owner's door, which lies beside its record."""
+"""The owner's control socket, in the same directory as the owner file."""
 STARTED_FOR_CLIENTS = " keep --until-idle "
-"""In the command of a process that has taken over the disks by itself."""
+"""Identifies the command line of a process that was started automatically to take over the disks."""
 _RECORD_MAX = 4096
 _COMMAND_MAX = 200
 
 
 class Taken(OSError):
-    """EBUSY: a process has the brick. `record`: what it has said of itself. `ours`: it is this process."""
+    """EBUSY because a process owns the brick. `record` is its owner file; `ours` is true if it is this process."""
 
     record: Mapping[str, str]
     ours: bool
@@ -38,7 +40,7 @@ class Taken(OSError):
         host = record.get("host", "")
         elsewhere = f" on {host}" if host and host != os.uname().nodename else ""
         command = record.get("command", "?")
-        if STARTED_FOR_CLIENTS in command:  # no person has typed this
+        if STARTED_FOR_CLIENTS in command:  # the user never typed this command
             command = "volgraph keep, started for the programs that use the mirror"
         who = f"pid {record.get('pid', '?')}{elsewhere} ({command})"
         taken = cls(errno.EBUSY, os.strerror(errno.EBUSY), f"brick {directory} is in use by {who}")
@@ -48,27 +50,28 @@ class Taken(OSError):
 
 @define(eq=False)
 class Owner:
-    """The hold on a brick.
+    """The lock on a brick, and the state recorded with it.
 
-    `suspect`: an earlier owner did not end cleanly, and the machine has booted since, or the disk was mounted anew.
-    What that owner wrote without fsync may be lost, at any place. The brick stays suspect until `trust`.
+    `suspect` means that an earlier owner did not shut down cleanly, and the machine has rebooted or the disk was
+    remounted since. Anything that owner wrote without fsync may be lost, anywhere in the brick. The brick stays suspect
+    until `trust` is called.
     """
 
     disk: Disk
     fd: int
     suspect: bool = False
     ended_cleanly: bool = False
-    """The last owner ended cleanly: everything here is on the disk."""
+    """Whether the previous owner shut down cleanly, so that everything is on the disk."""
     swept: bool = False
-    """The sweep after a crash (sweeping.py) is done, or was not needed."""
+    """Whether the crash recovery sweep has finished or was not needed."""
     reads: bool = False
-    """This owner changes nothing, not even the record."""
+    """Whether this owner is read-only. If so, it does not even write the owner file."""
     has_door: bool = False
-    """Other programs may use the brick through this one, as soon as its volume is up."""
+    """Whether other processes may use the brick through this one once its volume is up."""
 
     @classmethod
     def claim(cls, disk: Disk, directory: str) -> Owner | None:
-        """Become the owner of a brick that is still to be opened. None: nobody has ever owned it. EBUSY as `take`."""
+        """Lock a brick before it is opened. Return None if it has never had an owner. Raises EBUSY like `take`."""
         try:
             fd = disk.open(os.path.join(directory, FOLDER, os.fsdecode(FILE_NAME)), os.O_RDWR | os.O_NOFOLLOW)
         except FileNotFoundError:
@@ -77,17 +80,16 @@ class Owner:
 
     @classmethod
     def take(cls, disk: Disk, glusterfs_fd: int, directory: str) -> Owner:
-        """Become the owner. EBUSY another process owns the brick; the error names it."""
+        """Lock the brick. If another process owns it, raise an EBUSY error that names the process."""
         fd = disk.open(FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=glusterfs_fd)
         return cls._locked(disk, fd, directory, fcntl.LOCK_EX)
 
     @classmethod
     def take_to_read(cls, disk: Disk, glusterfs_fd: int, directory: str) -> Owner:
-        """Hold the brick for reading; other readers may do the same. EBUSY another process writes to the brick; the
-        error names it."""
+        """Take a shared lock for reading. If a process owns the brick, raise an EBUSY error that names it."""
         try:
             fd = disk.open(FILE_NAME, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=glusterfs_fd)
-        except FileNotFoundError:  # GlusterFS made the brick
+        except FileNotFoundError:  # GlusterFS created the brick
             return cls(disk, -1, swept=True, reads=True)
         owner = cls._locked(disk, fd, directory, fcntl.LOCK_SH)
         owner.reads = owner.swept = True
@@ -102,7 +104,7 @@ class Owner:
                 raise Taken.by(_read(disk, fd), directory, _has(disk, fd)) from error
             last = _read(disk, fd)
             ended_cleanly = last.get("clean") == "1"
-            unclean = bool(last) and not ended_cleanly  # a torn record counts as an unclean end
+            unclean = bool(last) and not ended_cleanly  # a torn record counts as an unclean shutdown
             suspect = last.get("suspect") == "1" or (unclean and _has_lost_its_cache(disk, fd, last))
             owner = cls(disk, fd, suspect, ended_cleanly, swept=not unclean and last.get("swept") != "0")
         except BaseException:
@@ -112,24 +114,26 @@ class Owner:
         return owner
 
     def begin(self) -> None:
-        """Record the new owner before the first change. Everything that is here now, the folders above all, is synced
-        first."""
+        """Record the new owner. Call this before the first change.
+
+        Unless the last shutdown was clean, everything is synced first, in particular the brick's own directories.
+        """
         if not self.ended_cleanly:
             self.disk.syncfs(self.fd)
         self._write(clean=False)
 
     def trust(self) -> None:
-        """Everything that may have been lost has been healed."""
+        """Clear the suspect flag, after everything that may have been lost has been healed."""
         self.suspect = False
         self._write(clean=False)
 
     def distrust(self) -> None:
-        """What the last owner wrote without fsync may be lost."""
+        """Set the suspect flag: anything that the last owner wrote without fsync may be lost."""
         self.suspect = True
         self._write(clean=False)
 
     def release(self) -> None:
-        """Give the brick back. Everything is synced before the record says that the end was clean."""
+        """Release the brick. The file system is synced before the clean shutdown is recorded."""
         if self.fd < 0 or self.reads:
             self.abandon()
             return
@@ -140,7 +144,7 @@ class Owner:
             self.abandon()
 
     def abandon(self) -> None:
-        """Let go without recording a clean end. A forked child process does that with its copy."""
+        """Close the lock descriptor without recording a clean shutdown. A forked child does this with its copy."""
         fd, self.fd = self.fd, -1
         if fd >= 0:
             self.disk.close(fd)
@@ -158,20 +162,22 @@ class Owner:
 
 
 def _has_lost_its_cache(disk: Disk, fd: int, last: Mapping[str, str]) -> bool:
-    """Since the `last` record was written: what the kernel had not written to the disk by then may be gone."""
+    """Return whether the page cache may have been lost since `last` was written, by a reboot or a remount."""
     then, now = last.get("mounting"), disk.mounting_id(fd)
     return last.get("boot") != disk.boot_id() or bool(then and now and then != now)
 
 
 def _program(path: str) -> str:
-    """As a person calls it: `python -m volgraph` runs the file `__main__.py` in the folder `volgraph`."""
+    """Return the program name as the user knows it: `python -m volgraph` runs `volgraph/__main__.py`."""
     folder, name = os.path.split(path)
     return os.path.basename(folder) if name == "__main__.py" else path
 
 
 def lock_new(disk: Disk, directory: str) -> int:
-    """Lock a directory that no program has ever owned, and return the descriptor that holds the lock. So of two
-    programs that make it a brick at the same time, the second one waits. EBUSY."""
+    """Lock a directory that has never had an owner, and return the descriptor that holds the lock.
+
+    If two processes initialize the same brick concurrently, the second gets EBUSY and must wait.
+    """
     fd = disk.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         disk.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -185,7 +191,7 @@ def lock_new(disk: Disk, directory: str) -> int:
 
 
 def unlock_new(disk: Disk, fd: int) -> None:
-    """Nothing is written here: so an error of these calls means nothing for the brick."""
+    """Release the lock from `lock_new`. Errors are ignored, because nothing was written through the descriptor."""
     with suppress(OSError):
         disk.flock(fd, fcntl.LOCK_UN)
     with suppress(OSError):
@@ -193,7 +199,7 @@ def unlock_new(disk: Disk, fd: int) -> None:
 
 
 def _has(disk: Disk, fd: int) -> bool:
-    """Does this process hold the lock of an open record?"""
+    """Return whether this process holds the lock on the owner file that is open as `fd`."""
     there = disk.fstat(fd)
     return any(owner.fd >= 0 and os.path.samestat(os.fstat(owner.fd), there) for owner in list(_held))
 
@@ -208,8 +214,7 @@ _held: weakref.WeakSet[Owner] = weakref.WeakSet()
 
 
 def _in_forked_child() -> None:
-    """Close the descriptors in a forked child: it shares the lock, and would hold the brick beyond the end of its
-    parent."""
+    """Close the lock descriptors in a forked child, which would otherwise hold the brick after its parent exits."""
     for owner in list(_held):
         owner.abandon()
 

@@ -1,7 +1,8 @@
-"""Healing as an ordinary user: a mode such as 0444 binds the owner of a file too, but a healer must still write it.
+"""Temporary permissions for healing in an unprivileged brick.
 
-If the kernel refuses a call of the system itself (a pid below zero), the owner's permission bits are added to the mode
-for the length of the fop. The former mode is recorded first, so that the next start can restore it after a crash.
+A mode such as 0444 also restricts the file's owner, but a healer must still write the file. If the kernel refuses an
+internal call (a negative pid), the owner's permission bits are added for the duration of the fop. The original mode is
+recorded first, so that the next start can restore it after a crash.
 """
 
 from __future__ import annotations
@@ -22,8 +23,11 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def retry_with_owner_access(fop: F) -> F:
-    """Retry a fop of the system itself that the kernel refused, with the owner's permission bits added. The fop must
-    act when it is called, not when it is awaited. An error of the disk itself also brings the health check forward."""
+    """Decorate a fop so that an internal call that the kernel refuses is retried with owner permissions added.
+
+    The fop must do its work when it is called, not when it is awaited. An error that suggests a disk failure also
+    triggers an early health check.
+    """
 
     @wraps(fop)
     def retrying(self: Any, call: Call, *args: Any, **kwargs: Any) -> Any:
@@ -44,7 +48,7 @@ def retry_with_owner_access(fop: F) -> F:
 
 
 def _objects(args: tuple[Any, ...]) -> list[Gfid]:
-    """The objects that a fop's arguments name, and the directories that hold them."""
+    """Return the gfids in a fop's arguments, including the parent of each loc."""
     named: list[Gfid] = []
     for argument in args:
         if isinstance(argument, Loc):
@@ -56,7 +60,7 @@ def _objects(args: tuple[Any, ...]) -> list[Gfid]:
 
 @contextmanager
 def with_owner_access(brick: Brick, gfids: list[Gfid]) -> Iterator[None]:
-    """Within the context the owner may read, write and search these objects, if they belong to the brick's user."""
+    """Temporarily give the owner read, write and search permission on those objects that the brick's user owns."""
     lent: list[Gfid] = []
     try:
         for gfid in gfids:
@@ -80,7 +84,7 @@ def _lend(brick: Brick, gfid: Gfid) -> bool:
 
 
 def take_back(brick: Brick, gfid: Gfid) -> None:
-    """Restore the former mode, unless the object is gone or its mode has been changed since."""
+    """Restore the original mode, unless the object is gone or its mode has changed since."""
     mode, wider = brick.metadata.lent()[gfid]
     with suppress(OSError):
         found = brick.find(gfid)

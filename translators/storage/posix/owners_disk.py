@@ -1,8 +1,7 @@
-"""Root at work in an ordinary user's brick: everything that root makes below `.glusterfs` is given to that user.
+"""Support for root using another user's brick: everything that root creates below `.glusterfs` is given to that user.
 
-Otherwise a folder of handles made by root would be closed to the user, with all files whose handles are in it. The
-owner of `.glusterfs` is the user that the brick belongs to; the brick directory itself may get any owner through the
-volume.
+Otherwise the user could not access a handle directory created by root, or any file whose handle is in it. The brick
+belongs to the owner of `.glusterfs`, because the owner of the brick directory itself can be changed through the volume.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class OwnersDisk(Disk):
-    """A disk that gives everything made below one open directory to the owner of that directory."""
+    """A `Disk` that chowns files and directories created below one open directory to that directory's owner."""
 
     def __init__(self, disk: Disk, fd: int, uid: int, gid: int) -> None:
         self._disk, self._fd, self._owner = disk, fd, (uid, gid)
@@ -40,7 +39,7 @@ class OwnersDisk(Disk):
         return fd
 
     def _database(self, path: str) -> sqlite3.Connection:
-        """sqlite gives the files that it makes beside the database the same owner."""
+        """Open a database and chown it. SQLite gives its auxiliary files the same owner."""
         fd = self._disk.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         try:
             self._disk.fchown(fd, *self._owner)
@@ -50,8 +49,10 @@ class OwnersDisk(Disk):
 
 
 def for_its_owner(disk: Disk, fd: int) -> Disk:
-    """The disk to use for the brick whose `.glusterfs` is open as `fd`. What belongs to root there already is given to
-    the user too."""
+    """Return the `Disk` to use for the brick whose `.glusterfs` is open as `fd`.
+
+    If root opens another user's brick, whatever root already owns there is also given to that user.
+    """
     st = disk.fstat(fd)
     if os.geteuid() != 0 or st.st_uid == 0:
         return disk
@@ -63,8 +64,10 @@ def for_its_owner(disk: Disk, fd: int) -> Disk:
 
 
 def _give(disk: Disk, fd: int, owner: tuple[int, int], above: str = "") -> None:
-    """Give the folders and the brick's own files to the owner. Files in the folders of handles are files of the volume,
-    and keep theirs."""
+    """Chown the brick's internal files and directories from root to `owner`.
+
+    Handles are links to the volume's files, and keep their owners.
+    """
     with disk.scandir(fd) as entries:
         for entry in entries:
             with suppress(FileNotFoundError):

@@ -1,4 +1,4 @@
-"""Where an object is: a name below an open directory. Names are never joined into longer paths."""
+"""Object locations: a name below an open directory. Names are never joined into longer paths."""
 
 from __future__ import annotations
 
@@ -13,47 +13,46 @@ from volgraph.graph.lazy_attrs import define
 from ..name_rules import RESERVED_IN_ROOT
 
 Place: TypeAlias = tuple[Gfid, bytes]
-"""A name as the volume sees it: the parent's gfid, and one component."""
+"""A directory entry as the volume sees it: the parent's gfid and one path component."""
 
 NOWHERE: Place = (ROOT_GFID, RESERVED_IN_ROOT)
-"""A place where no object of the volume can be."""
+"""A location at which no object of the volume can be."""
 
 READ_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
-"""How a directory is opened, even after a check: a symlink may stand at its name by now."""
+"""The flags for opening a directory. Even after a type check, the name may have been replaced by a symlink."""
 
 READ_FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
-"""How a file is opened, even after a check: a fifo may stand at its name by now, and opening it would wait for a
-writer."""
+"""The flags for opening a file. Even after a type check, the name may be a fifo by now, whose open would block."""
 
 Where: TypeAlias = bytes | int
-"""What a call on extended attributes takes: an open descriptor, or a path made by `where`."""
+"""The target of an xattr call: an open descriptor, or a path from `where`."""
 
 
 def where(dir_fd: int, name: bytes) -> bytes:
-    """A path to a name below an open directory, for calls that take no dir_fd. The name itself is not followed."""
+    """Return a path to a name in an open directory, for calls without `dir_fd`. The name itself is not resolved."""
     return b"/proc/self/fd/%d/%s" % (dir_fd, name)
 
 
 @lru_cache(maxsize=1024)
 def itself(fd: int) -> bytes:
-    """A path to an open directory. Unlike `.` below it, this path needs no right to search the directory."""
+    """Return a path to an open directory. Unlike `.`, it needs no search permission on the directory."""
     return b"/proc/self/fd/%d/" % fd
 
 
 @lru_cache(maxsize=1024)
 def link_to(fd: int) -> bytes:
-    """The symlink by which the kernel tells where an open directory is now."""
+    """Return the /proc symlink whose target is the current path of an open directory."""
     return b"/proc/self/fd/%d" % fd
 
 
 @define(eq=False)
 class Found:
-    """An object of the brick, and how system calls reach it: `name` below the open directory `dir_fd`.
+    """An object of the brick, which system calls reach as `name` relative to the open directory `dir_fd`.
 
-    For a directory found by gfid, `name` is the path `itself`; for other objects it is the handle or a name. `gfid` is
-    null if another program put the object into the brick and no lookup has given it a gfid. `hidden` is 1 if the handle
-    is a hard link, which callers do not see in the link count. `readable`: `dir_fd` is the object itself, open for
-    reading.
+    - `name`: the path from `itself` for a directory found by gfid; otherwise the handle or an entry name.
+    - `gfid`: null if the object was added out of band and no lookup has assigned it a gfid.
+    - `hidden`: 1 if the handle is a hard link, which is excluded from the link count that callers see.
+    - `readable`: `dir_fd` is the object itself, open for reading.
     """
 
     gfid: Gfid
@@ -87,5 +86,5 @@ class Found:
 
     @property
     def names_left(self) -> int:
-        """How many names the object has that callers can see."""
+        """The link count that callers see."""
         return self.st.st_nlink - self.hidden

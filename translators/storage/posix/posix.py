@@ -1,4 +1,4 @@
-"""`Posix`: the fops of a brick, each with the part that does it."""
+"""The `Posix` translator, which delegates each fop to one of its components."""
 
 from __future__ import annotations
 
@@ -143,14 +143,16 @@ class Posix(PosixLife):
         return self.objects.open_again(slot)
 
     def detours(self) -> FopTable:
-        """The methods of the parts themselves, so that a fop costs no call through this class. On some bricks each fop
-        also keeps the times of clients, or runs on the worker thread."""
+        """Bind each fop directly to its component's method, which saves a call through this class.
+
+        On some bricks the fops are also wrapped to maintain client timestamps or to run on the worker thread.
+        """
         parts = (self.names, self.contents, self.sizes, self.attributes, self.xattrs, self.listing, self.locking)
         of_parts = {name: getattr(part, name) for part in parts for name in FOPS if hasattr(part, name)}
         overridden = [name for name in FOPS if getattr(type(self), name) is not getattr(Posix, name)]  # by a subclass
         fops: FopTable = of_parts | {name: getattr(self, name) for name in overridden}
         on_worker = self.choose_thread()
-        if self.ctime and (on_worker or self.times.may_exist()):  # a disk that may hang is not asked here
+        if self.ctime and (on_worker or self.times.may_exist()):  # do not probe a disk that may hang
             fops = self.times.keeping(fops)
         return WorkerFops(self, self.objects, self.locking).sending(fops) if on_worker else fops
 
@@ -169,7 +171,7 @@ class Posix(PosixLife):
     def whole_files(self) -> bool:
         return (self._opened is None or self._opened.links) and self.times.never_existed
 
-    # --- names -------------------------------------------------------------------------------------------------------
+    # --- directory entries -------------------------------------------------------------------------------------------
 
     def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
         return self.glancing.glance(call, loc, path)
@@ -183,7 +185,7 @@ class Posix(PosixLife):
 
     @property
     def plain_brick(self) -> Brick | None:
-        """The brick, if another node may ask it for attributes: it is up, never waits, and keeps no client times."""
+        """The brick, if other nodes may access it directly: it is up, runs inline and stores no client timestamps."""
         is_plain = type(self) is Posix and not (self.absent or self.works_apart) and self.times.never_existed
         return self.brick if is_plain else None
 

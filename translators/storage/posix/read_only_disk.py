@@ -1,6 +1,6 @@
-"""A brick that can only be read: its file system is mounted read-only, or its user has no right to write.
+"""Support for read-only bricks: the file system is mounted read-only, or the user lacks write permission.
 
-Such a brick is opened as it is, without repairs, and every change is refused with EROFS, as on a read-only file system.
+Such a brick is opened without repairs, and every change fails with EROFS, as on a read-only file system.
 """
 
 from __future__ import annotations
@@ -19,13 +19,16 @@ CHANGING_CALLS = (
     *("pwrite", "ftruncate", "truncate", "copy_file_range", "fallocate", "mkdir", "mknod", "rmdir", "unlink", "rename"),
     *("link", "symlink", "chmod", "fchmod", "chown", "fchown", "utime", "setxattr", "removexattr"),
 )
-"""The calls of a `Disk` that change something. Besides these, only `open` can."""
+"""The `Disk` methods that modify the file system. The only other one that can is `open`."""
 CHANGING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
 
 class ReadOnlyDisk(Disk):
-    """A disk that refuses every change. Its databases are copies in memory, because sqlite must write even to read a
-    database that has a log. `reason` is the message of each refusal."""
+    """A `Disk` that rejects every change with EROFS and the message `reason`.
+
+    Databases are opened as in-memory copies, because SQLite needs write access even to read one that has a write-ahead
+    log.
+    """
 
     def __init__(self, disk: Disk, reason: str = os.strerror(errno.EROFS)) -> None:
         self._disk = disk

@@ -1,4 +1,4 @@
-"""The space that a brick leaves free on its disk, so that there is room for its marks, and for healing."""
+"""The free space that a brick reserves for changelog counters and healing."""
 
 from __future__ import annotations
 
@@ -16,15 +16,17 @@ from volgraph.graph.seams import Clock
 from .spare_room import SpareRoom
 
 LOOK_SECONDS = 1.0
-"""The shortest time between two looks at the free space, unless a file was removed from a full disk."""
+"""The minimum interval between free space checks, unless a file was removed from a full disk."""
 CREDIT = 1 << 20
 WRITE_COST = 4096
-"""Reading the clock costs as much as a small write. So it is read once for this many bytes, to which each write adds
-`WRITE_COST`."""
+"""Reading the clock costs as much as a small write, so writes read it only once per `CREDIT` bytes.
+
+Each write counts as its size plus `WRITE_COST`.
+"""
 
 
 def _read(value: str) -> Share:
-    """A bare number up to 100 is percent, as in GlusterFS."""
+    """Parse the reserve option. A bare number up to 100 is a percentage, as in GlusterFS."""
     return Share(percent=percent.read(value)) if value.isdecimal() and int(value) <= 100 else share.read(value)
 
 
@@ -35,9 +37,9 @@ percent_or_size = OptionType(
 
 @define(eq=False)
 class Reserve:
-    """Refuses changes that take space while less than `wanted` is free, counting the space that this process may use.
+    """Rejects changes that allocate space while less than `wanted` is available to this process.
 
-    Calls of the system itself (a pid below zero) may use the reserve, because healing has to go on.
+    Internal calls (a negative pid) may use the reserve, because healing must continue.
     """
 
     disk: Disk
@@ -54,32 +56,34 @@ class Reserve:
         if not self.wanted.of(1 << 62):
             self._credit = math.inf
             return
-        with suppress(OSError):  # a disk that cannot tell will fail the first fop, or the health check
+        with suppress(OSError):  # a failing disk is detected by the first fop or the health check
             self._look()
 
     @property
     def full(self) -> bool:
-        """Whether the reserve was used up at the last look."""
+        """Whether free space was below the reserve at the last check."""
         return self._full
 
     def learn(self, space: os.statvfs_result) -> None:
-        """A caller has asked for the free space, as `volgraph status` does. Another program may have filled the disk
-        since the last look, or made room."""
+        """Update the state from a fresh statvfs result, such as one requested by `volgraph status`.
+
+        Another process may have filled the disk or freed space since the last check.
+        """
         self._full = self._is_full(space)
 
     def freed(self) -> None:
-        """A file was removed. A person who has made room tries again at once."""
+        """Note that a file was removed. On a full disk, this lets an immediate retry see the freed space."""
         if self._full:
             self._next_look = -math.inf
 
     def written(self, call: Call, size: int) -> None:
-        """Called before a write of this many bytes. ENOSPC."""
+        """Account for a write of `size` bytes before it is made. May raise ENOSPC."""
         self._credit -= size + WRITE_COST
         if self._credit < 0:
             self.check(call)
 
     def check(self, call: Call) -> None:
-        """Called before any other change that takes space. ENOSPC."""
+        """Check the reserve before any other change that allocates space. May raise ENOSPC."""
         if self._credit == math.inf:
             return
         self._look()

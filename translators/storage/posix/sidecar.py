@@ -1,16 +1,15 @@
-"""The sidecar: gfids and `trusted.*` attributes in one sqlite file, for a process that may not set them on files.
+"""The sidecar: gfids and `trusted.*` xattrs in one SQLite file, for a process that may not set them on files.
 
-`user.*` attributes cannot replace it, because symlinks, fifos and read-only files take none.
+`user.*` xattrs are no substitute, because they cannot be set on symlinks, fifos or read-only files.
 
-A row counts only if it still describes the object at hand. The type and the inode number must agree. The place where
-the object was found must agree too, unless the object's own handle is a hard link to it: then the inode number cannot
-have been reused.
+A row is valid only while it still describes the object at hand. The type and inode number must match. The location must
+match too, unless the object's handle is a hard link to it, which rules out reuse of the inode number.
 
-A rename records the new place before it happens. The row keeps the old place too, because a power loss may undo the
-rename. So the row describes the object wherever a crash leaves it. There is room for two places: before a directory is
-moved again, the earlier move is synced.
+A rename records the new location before it happens. The row also keeps the old location, because a power loss may undo
+the rename. The row thus describes the object wherever a crash leaves it. It holds only two locations, so a directory's
+previous rename is synced before the next one.
 
-Changes survive the end of the process at once. They survive a power loss from the next fsync or fsyncdir on.
+A change survives a process crash immediately, and a power loss after the next fsync or fsyncdir.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ NAME_MAX = 255
 VALUE_MAX = 65536
 
 FORMAT = 1
-"""The layout of the database: its `user_version`. Databases made before layouts had numbers have 0."""
+"""The schema version, stored as `user_version`. Databases that predate versioning have 0."""
 
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS objects (
@@ -61,9 +60,10 @@ ALTER TABLE objects RENAME COLUMN next_name TO other_name;
 
 @define(eq=False)
 class SidecarMetadata(InodeMetadata):
-    """Keeps gfids and `trusted.*` in sqlite; attributes of other namespaces stay on the objects.
+    """Stores gfids and `trusted.*` xattrs in SQLite. Other xattrs stay on the objects.
 
-    EINVAL a later version made the database; EUCLEAN it is damaged; EACCES it cannot be written.
+    Opening raises EINVAL if a later version created the database, EUCLEAN if it is corrupt, and EACCES if it is not
+    writable.
     """
 
     apart: ClassVar[bool] = True
@@ -72,8 +72,7 @@ class SidecarMetadata(InodeMetadata):
     read_only: bool = False
     _database: sqlite3.Connection = field(init=False)
     _log: int = field(init=False)
-    """The log that sqlite writes first. It is opened at the start, because the brick's own user may lose access to the
-    path."""
+    """The descriptor of the write-ahead log. It is opened early, as the brick's user may lose access to the path."""
     _depth: int = field(init=False, default=0)
 
     def __attrs_post_init__(self) -> None:
@@ -82,8 +81,8 @@ class SidecarMetadata(InodeMetadata):
         self._database = self.disk.database(self.path)
         try:
             with _OsErrors(opening=True):
-                # Only the owner of the brick opens this file, so sqlite needs no shared memory beside it and no lock
-                # for each statement.
+                # Only the brick's owner opens this file, so SQLite needs neither a shared memory file nor a lock per
+                # statement.
                 self._database.execute("PRAGMA locking_mode = EXCLUSIVE")
                 self._database.execute("PRAGMA journal_mode = WAL")
                 self._database.execute("PRAGMA synchronous = NORMAL")
@@ -96,13 +95,13 @@ class SidecarMetadata(InodeMetadata):
             raise
 
     def _check_writable(self) -> None:
-        """Ask the kernel: sqlite opens a read-only file without complaint, and fails later. EACCES EROFS."""
+        """Raise EACCES or EROFS if the database is not writable. SQLite would open it silently and fail later."""
         for path in (self.path, f"{self.path}-wal"):
             with suppress(FileNotFoundError):
                 self.disk.close(self.disk.open(path, os.O_RDWR))
 
     def _lay_out(self) -> None:
-        """Make the tables of a new database, or convert an earlier layout."""
+        """Create the tables of a new database, or migrate an earlier schema."""
         found = self._database.execute("PRAGMA user_version").fetchone()[0]
         if found == FORMAT:
             there = {row[0] for row in self._database.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")}
@@ -159,24 +158,27 @@ class SidecarMetadata(InodeMetadata):
         if claim is not None and claim[0] == gfid:
             return
         if mode_bits.S_ISDIR(st.st_mode) and (claim is not None or self.places_of(gfid)):
-            return  # only a symlink leads there, which does not prove the inode
+            return  # a directory's handle is only a symlink, which does not identify the inode
         self.record(gfid, at, st, place)
 
-    # --- a brick that was copied (copied_brick.py) -------------------------------------------------------------------
+    # --- copied bricks -----------------------------------------------------------------------------------------------
 
     def numbers_of_files(self, most: int) -> list[tuple[Gfid, int]]:
-        """The inode numbers of some objects that are not directories."""
+        """Return the gfid and inode number of up to `most` objects that are not directories."""
         rows = self._all("SELECT gfid, ino FROM objects WHERE kind != ? LIMIT ?", mode_bits.S_IFDIR, most)
         return [(Gfid(gfid), _unsigned(ino)) for gfid, ino in rows]
 
     def numbers_in_root(self, most: int) -> list[tuple[bytes, int]]:
-        """The inode numbers of some names in the root."""
+        """Return the name and inode number of up to `most` entries of the root."""
         rows = self._all("SELECT name, ino FROM objects WHERE parent = ? LIMIT ?", ROOT_GFID, most)
         return [(name, _unsigned(ino)) for name, ino in rows]
 
     @contextmanager
     def numbered_anew(self) -> Iterator[None]:
-        """Within the context every object has to be recorded again; `earlier_in` tells where the objects were."""
+        """Clear the object table so that the caller can record every object again, in one transaction.
+
+        Within the context, `earlier_in` returns the previous locations.
+        """
         with self.together():
             self._do("CREATE TEMP TABLE earlier (parent, name, kind, gfid, PRIMARY KEY (parent, name)) WITHOUT ROWID")
             for place in ("parent, name", "other_parent, other_name"):
@@ -189,7 +191,7 @@ class SidecarMetadata(InodeMetadata):
             self._do("DROP TABLE earlier")
 
     def earlier_in(self, parent: Gfid) -> list[tuple[bytes, int, Gfid]]:
-        """The objects that were in a directory: name, type and gfid."""
+        """Return the name, type and gfid of each object that was recorded in a directory before `numbered_anew`."""
         rows = self._all("SELECT name, kind, gfid FROM earlier WHERE parent = ?", parent)
         return [(name, kind, Gfid(gfid)) for name, kind, gfid in rows]
 
@@ -212,7 +214,7 @@ class SidecarMetadata(InodeMetadata):
             return
         try:
             parent = self.disk.open(b".", READ_DIRECTORY, dir_fd=found.dir_fd)
-        except PermissionError:  # the directory may not be read: sync the whole file system
+        except PermissionError:  # the directory is not readable, so sync the whole file system
             self.disk.syncfs(self._log)
             return
         try:
@@ -223,7 +225,7 @@ class SidecarMetadata(InodeMetadata):
     def before_rename(self, found: Found, new: Place) -> None:
         if not found.hidden:
             self._do("UPDATE objects SET other_parent = ?, other_name = ? WHERE gfid = ?", *new, found.gfid)
-            if found.is_dir:  # it has no hard link that could identify it after a power loss
+            if found.is_dir:  # no hard link could identify a directory after a power loss
                 self.sync()
 
     def after_rename(self, found: Found, at: Where, old: Place, new: Place) -> None:
@@ -240,7 +242,7 @@ class SidecarMetadata(InodeMetadata):
             self._do("UPDATE objects SET other_parent = NULL, other_name = NULL WHERE gfid = ?", found.gfid)
 
     def _names_changed(self, gfid: Gfid, at: Where, gone: Place | None, come: Place | None) -> None:
-        """Nothing to do: a row holds one place, and an object with several names has a handle that proves its inode."""
+        """Do nothing: a row holds one name, and an object with several has a handle that identifies its inode."""
 
     # --- widened modes -----------------------------------------------------------------------------------------------
 
@@ -326,7 +328,7 @@ class SidecarMetadata(InodeMetadata):
 
     @contextmanager
     def together(self) -> Iterator[None]:
-        """Changes made within the context take effect all or none."""
+        """Run the changes in the context as one transaction. Nested contexts join the outermost one."""
         if self._depth == 0:
             self._whole("BEGIN IMMEDIATE")
         self._depth += 1
@@ -342,7 +344,7 @@ class SidecarMetadata(InodeMetadata):
             self._whole("COMMIT")
 
     def _whole(self, statement: str) -> None:
-        """Begin or end a transaction. If that fails, there is none."""
+        """Begin or commit a transaction. After a failure, no transaction is open."""
         try:
             self._do(statement)
         except OSError:
@@ -355,7 +357,7 @@ class SidecarMetadata(InodeMetadata):
             self.disk.fsync(self._log)
 
     def make_room(self) -> None:
-        """Put the log into the database, and empty it. It would grow to some megabytes first."""
+        """Checkpoint and truncate the write-ahead log, which otherwise grows to several megabytes."""
         if not self.read_only and not self._database.in_transaction:
             with suppress(OSError):
                 self._one("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -382,7 +384,7 @@ class SidecarMetadata(InodeMetadata):
 
 
 def _ino(st: os.stat_result) -> int:
-    """The inode number as sqlite stores it: a signed 64-bit integer."""
+    """Return the inode number as SQLite stores it: a signed 64-bit integer."""
     return st.st_ino if st.st_ino < 1 << 63 else st.st_ino - (1 << 64)
 
 
@@ -400,7 +402,10 @@ def _damaged(how: str) -> OSError:
 
 @define
 class _OsErrors:
-    """Raises the errors of sqlite as OSError. A generator for this would take as long as a short statement."""
+    """A context that converts SQLite errors to `OSError`.
+
+    It is a class because a generator-based context would cost as much as a short statement.
+    """
 
     opening: bool
 

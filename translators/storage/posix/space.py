@@ -1,4 +1,4 @@
-"""storage/posix: sizes of files, and the space that they take."""
+"""The fops of storage/posix that change a file's size or allocation."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from .open_files import O_SYNC, WRITING, OpenDirectory, OpenFile
 R = TypeVar("R")
 
 INLINE_MAX = 1 << 20
-"""Bytes. A change of a longer range may take long, and runs on a thread."""
+"""The longest range, in bytes, that is changed inline. Longer ones may be slow and run on a thread."""
 
 
 @define(eq=False)
 class SpaceFops:
-    """The fops of `Posix` on sizes and space."""
+    """The fops of `Posix` that truncate, allocate, deallocate and copy ranges."""
 
     node: PosixLife
     objects: Objects
@@ -47,14 +47,14 @@ class SpaceFops:
             return ReadyReply(_changed(slot.fd, node.disk, slot, call.attributes, node.disk.ftruncate, size))
 
     def fallocate(self, call: Call, fd: Fd, flags: int, offset: int, length: int) -> Awaitable[Changed]:
-        """EOPNOTSUPP flags other than `KEEP_SIZE`, or a file system that cannot reserve space."""
+        """Preallocate a range. Raises EOPNOTSUPP for flags other than `KEEP_SIZE`, or without file system support."""
         if flags & ~KEEP_SIZE:
             raise fail(errno.EOPNOTSUPP, f"fallocate flags {flags}")
         self.node.brick.reserve.check(call)
         return self._in_range(call, fd, offset, length, self.node.disk.fallocate, flags, offset, length)
 
     def discard(self, call: Call, fd: Fd, offset: int, length: int) -> Awaitable[Changed]:
-        """EOPNOTSUPP a file system without holes."""
+        """Punch a hole. Raises EOPNOTSUPP if the file system does not support holes."""
         mode = PUNCH_HOLE | KEEP_SIZE
         return self._in_range(call, fd, offset, length, self.node.disk.fallocate, mode, offset, length)
 
@@ -65,8 +65,11 @@ class SpaceFops:
     def copy_file_range(
         self, call: Call, fd_in: Fd, offset_in: int, fd_out: Fd, offset_out: int, length: int, flags: int = 0
     ) -> Awaitable[Copied]:
-        """May copy less than asked for, as copy_file_range(2) does: nothing if the source has ended. EINVAL the two
-        ranges overlap; EBADF the target is open for appending; EOPNOTSUPP the file system cannot copy."""
+        """Copy a range. Like copy_file_range(2), this may copy less than requested, and nothing at end of file.
+
+        Raises EINVAL if the ranges overlap, EBADF if the target is open for appending, and EOPNOTSUPP if the file
+        system cannot copy.
+        """
         if flags or min(offset_in, offset_out, length) < 0:
             raise fail(errno.EINVAL, f"{length} bytes from {offset_in} to {offset_out}, flags {flags}")
         if max(offset_in, offset_out) + length > OFFSET_MAX:
@@ -99,7 +102,7 @@ class SpaceFops:
     def _in_range(
         self, call: Call, fd: Fd, offset: int, length: int, change: Callable[..., object], *args: object
     ) -> Awaitable[Changed]:
-        """Run `change(descriptor, ...)`, on a thread if it may take long. EINVAL EFBIG the range."""
+        """Run `change(descriptor, ...)`, on a thread if it may be slow. Raises EINVAL or EFBIG for a bad range."""
         if offset < 0 or length <= 0:
             raise fail(errno.EINVAL, f"{length} bytes at {offset}")
         if offset + length > OFFSET_MAX:
@@ -141,7 +144,7 @@ class SpaceFops:
 
     @contextmanager
     def _writable(self, call: Call, fd: Fd) -> Iterator[OpenFile]:
-        """EISDIR; EBADF it was opened for reading only."""
+        """Yield the fd's open file for writing. Raises EISDIR, or EBADF if it was opened read-only."""
         slot = fd.slots.get(self.node)
         if slot is None:
             with self.objects.anonymous(call, fd, os.O_WRONLY | fd.flags & O_SYNC) as slot:
@@ -179,14 +182,16 @@ def _changed(
 
 
 def _to_disk(descriptor: int, disk: Disk, change: Callable[..., object], *args: object) -> None:
-    """Change a file that was opened O_SYNC."""
+    """Apply a change to a file that was opened with O_SYNC, and sync it."""
     change(descriptor, *args)
     disk.fsync(descriptor)
 
 
 def _zero(descriptor: int, disk: Disk, offset: int, length: int) -> None:
-    """Fill a range with zeros. If the file system cannot do that in one call, make a hole and reserve space for it.
-    Writing zeros would not do: a descriptor open for appending would write them at the end."""
+    """Zero a range. If the file system cannot do that in one call, punch a hole and reallocate it.
+
+    Writing zeros would be wrong, because an O_APPEND descriptor would put them at the end of the file.
+    """
     try:
         disk.fallocate(descriptor, ZERO_RANGE, offset, length)
     except OSError as error:

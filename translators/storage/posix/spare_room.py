@@ -1,11 +1,11 @@
-"""Room that a brick holds for the marks of replication, in a file below `.glusterfs`.
+"""The ballast file: space held below `.glusterfs` so that changelog counters can be written on a full disk.
 
-A heal copies from a good disk, and writes marks there, too. If that disk is full and takes no mark, nothing can be
-copied from it, and a new disk stays empty. So a brick takes this room while the disk has some left, and gives it up bit
-by bit when a mark finds no other.
+A heal also writes counters on its source. If that disk is too full for them, nothing can be copied from it, and a new
+disk stays empty. A brick therefore allocates the ballast while space remains, and releases it piece by piece when a
+counter does not fit.
 
-A new mark gets only the first half of it. The rest is for marks that are taken back: that may need a block, too, and
-ends with more room than before.
+New counters may use only the first half. The rest is for clearing counters, which may also need a block but frees space
+overall.
 """
 
 from __future__ import annotations
@@ -24,41 +24,46 @@ R = TypeVar("R")
 FILE = b"volgraph.spare-room"
 BYTES_MAX = 64 << 20
 SMALL_BYTES, SMALL_SHARE = 4 << 20, 50
-"""So many bytes at least, but no more than a fiftieth of the disk: a database of metadata needs some megabytes."""
+"""The ballast is at least 4 MiB or 1/50 of the disk, whichever is less. A sidecar needs several megabytes."""
 SCARCE_SHARE = 20
-"""The room is taken once less than a twentieth of the disk is free, or less than four times `BYTES_MAX`."""
+"""The ballast is allocated once free space falls below 1/20 of the disk or below four times `BYTES_MAX`."""
 PIECES = 8
 FULL = frozenset((errno.ENOSPC, errno.EDQUOT))
 
 
 @define(eq=False)
 class SpareRoom:
-    """`fd` is the brick's `.glusterfs` directory."""
+    """The ballast file of one brick. `fd` is the brick's `.glusterfs` directory."""
 
     disk: Disk
     fd: int
     give_back: Callable[[], None]
-    """Gives back room that is taken for a while only."""
+    """Frees space that is only in temporary use elsewhere."""
     held: int = field(init=False, default=0)
-    """How many bytes the file holds."""
+    """The current size of the ballast file."""
     short: bool = field(init=False, default=False)
-    """A mark has found no room. Until there is some again, marks take as little as possible."""
+    """Whether a write has found the disk full. Until the ballast is refilled, counters use minimal space."""
     _wanted: int = field(init=False, default=0)
 
     def hold(self, wanted: int, free: int, total: int) -> None:
-        """The disk has so much room: take what is `wanted`, or more on a small disk, if room gets scarce and there is
-        enough for that. 0: nothing is taken."""
+        """Allocate the ballast if `free` space is getting low but is still sufficient.
+
+        The target size is `wanted`, or more on a small disk. A `wanted` of 0 disables the ballast.
+        """
         self._wanted = min(max(wanted, min(total // SMALL_SHARE, SMALL_BYTES)), BYTES_MAX) if wanted else 0
         if free >= max(total // SCARCE_SHARE, 4 * BYTES_MAX) or not self._wanted:
             return
-        with suppress(OSError):  # such as a file system that cannot reserve room
+        with suppress(OSError):  # for example, the file system cannot preallocate
             self.held = self.held or self._size()
             if self.held < self._wanted and free > 2 * self._wanted:
                 self._resize(self._wanted)
             self.short = self.short and self.held < self._wanted
 
     def lend(self, change: Callable[[], R], is_new: bool = False) -> R:
-        """Write something for which there is always to be room. `is_new`: a mark that will be taken back later."""
+        """Run `change`, releasing ballast and retrying while the disk is full.
+
+        `is_new` marks the write of a counter that must be cleared later, which may use only half of the ballast.
+        """
         tries = 0
         while True:
             try:
@@ -72,7 +77,7 @@ class SpareRoom:
                 self.give_back()
 
     def _give(self, is_new: bool) -> bool:
-        """Give up a bit of the room. False: there is none for this."""
+        """Release one piece of the ballast. Return False if none is available for this kind of write."""
         least = self._wanted // 2 if is_new else 0
         if self.held <= least:
             return False
@@ -93,7 +98,7 @@ class SpareRoom:
                 self.disk.fallocate(file, 0, 0, size)
             else:
                 self.disk.ftruncate(file, size)
-                self.disk.fsync(file)  # some file systems free the blocks only then
+                self.disk.fsync(file)  # some file systems free the blocks only on a sync
         finally:
-            self.held = self.disk.fstat(file).st_size  # a part may have been taken before an error
+            self.held = self.disk.fstat(file).st_size  # a failed call may have allocated part of the space
             self.disk.close(file)

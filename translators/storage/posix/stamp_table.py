@@ -28,7 +28,7 @@ _RECORD = struct.Struct(">B15sQq")
 
 
 class StampTable(Stamps[Where, os.stat_result]):
-    """`fd` is the brick's `.glusterfs` directory."""
+    """The on-disk stamps of one brick. `fd` is the brick's `.glusterfs` directory."""
 
     def __init__(
         self, disk: Disk, fd: int, mirrors: MirrorClients, time_ns: Callable[[], int], open_files: Container[Gfid]

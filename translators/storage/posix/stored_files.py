@@ -1,8 +1,8 @@
-"""Small files as a brick stores them, read and made without fops.
+"""Direct access to the small files of a brick, bypassing the fops.
 
-The healer of a mirror of local disks copies files this way. It leaves on the disk what `lookup`, `mknod` and `xattrop`
-would. But it looks at a directory once for many files, and checks no arguments: they come from
-another brick of this process. After any error the healer takes the fops, which tell what is wrong.
+The healer of a mirror of local disks copies files this way. The result on disk is the same as with `lookup`, `mknod`
+and `xattrop`, but a directory is examined once for many files, and arguments are not validated, because they come from
+another brick in this process. After any error the healer falls back to the fops, which report the cause.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ NO_COUNTS = bytes(12)
 
 @define
 class StoredFile:
-    """A file with one name. `xattrs` has its marks, too."""
+    """A file with a single name. `xattrs` includes its changelog counters."""
 
     gfid: Gfid
     st: os.stat_result
@@ -38,7 +38,7 @@ class StoredFile:
 
 
 def read(brick: Brick, gfid: Gfid, most: int) -> StoredFile | None:
-    """None: it is no file of one name, or has more than `most` bytes."""
+    """Read a file. Return None unless it is a regular file with a single name and at most `most` bytes."""
     disk = brick.disk
     fd = disk.open(handle_name(gfid), READ_FILE, dir_fd=brick.fd)
     try:
@@ -52,15 +52,20 @@ def read(brick: Brick, gfid: Gfid, most: int) -> StoredFile | None:
 
 
 def takes_copies(brick: Brick, directory: Gfid) -> bool:
-    """Not if the directory passes on a group or an access control list, nor on a disk that is nearly full."""
+    """Return whether files can be copied directly into a directory.
+
+    They cannot without hard links, if new files inherit a group or an ACL, or if the disk is nearly full.
+    """
     fd = brick.directory(directory)
     passes_on = brick.inherits_acl(fd) or brick.disk.fstat(fd).st_mode & S_ISGID
     return brick.links and not (passes_on or brick.spare_room.short)
 
 
 def build(brick: Brick, place: Loc, file: StoredFile, xattrs: Mapping[str, bytes]) -> os.stat_result:
-    """Make a copy of a file as its handle alone: it does not exist before `give_name`. One of the `xattrs` is a mark.
-    Returns the attributes of the new inode. EEXIST: the gfid is taken."""
+    """Create a copy of a file at its handle only. It is invisible until `give_name` is called.
+
+    `xattrs` must include a counter. Return the stat result of the new inode. Raises EEXIST if the gfid is in use.
+    """
     disk, gfid = brick.disk, file.gfid
     if not brick.gfid_seems_free(gfid):
         raise fail(errno.EEXIST, gfid.text)
@@ -92,13 +97,16 @@ def _fill(disk: Disk, fd: int, st: os.stat_result, file: StoredFile) -> None:
 
 
 def is_as_built(brick: Brick, gfid: Gfid, st: os.stat_result) -> bool:
-    """For a caller that has let other tasks run. To them a handle without a name is what a crash has left."""
+    """Return whether a file from `build` still exists after other tasks have run.
+
+    Those tasks treat a handle without a name as left over from a crash.
+    """
     now = brick.find_nameless(gfid)
     return now is not None and now.st.st_ino == st.st_ino
 
 
 def give_name(brick: Brick, place: Loc, gfid: Gfid, st: os.stat_result) -> None:
-    """For a file that was built. EEXIST."""
+    """Link a file from `build` to its name. Raises EEXIST if the name is taken."""
     parent_fd = brick.directory(place.parent)
     brick.unsynced_handles.named(place.parent, gfid)
     try:
@@ -110,7 +118,7 @@ def give_name(brick: Brick, place: Loc, gfid: Gfid, st: os.stat_result) -> None:
 
 
 def discard(brick: Brick, gfid: Gfid) -> None:
-    """Remove a file that was built, unless it has a name. If that fails, the next `mknod` of its gfid does it."""
+    """Remove a file from `build` unless it has a name. If this fails, the next `mknod` of its gfid removes it."""
     with suppress(OSError):
         if brick.find_nameless(gfid) is not None:
             brick.handles.remove(gfid)
@@ -119,14 +127,16 @@ def discard(brick: Brick, gfid: Gfid) -> None:
 
 
 def is_as_read(brick: Brick, gfid: Gfid) -> bool:
-    """True if `clear_marks` may take this file: its marks are `Marks.unchanged`, it is neither open nor removed, and
-    the disk has room. Otherwise an xattrop has to clear them."""
-    is_listed = gfid in brick.index.listed[XATTROP]  # a removed file is not
+    """Return whether `clear_marks` may be used on this file. Otherwise an xattrop must clear its counters.
+
+    The file must be in `Marks.unchanged` and be neither open nor removed, and the disk must not be full.
+    """
+    is_listed = gfid in brick.index.listed[XATTROP]  # a removed file is not listed
     return is_listed and gfid in brick.marks.unchanged and gfid not in brick.opens and not brick.spare_room.short
 
 
 def clear_marks(brick: Brick, files: Mapping[Gfid, Iterable[str]]) -> None:
-    """Set these marks of each file to zero. It has no others. After an error any of them may be left."""
+    """Zero the given counters of each file, which must have no others. After an error, any of them may remain."""
     for gfid in files:
         brick.missed.forget_contents(gfid)
     with brick.metadata.together():

@@ -1,15 +1,15 @@
-"""The sweep: after an unclean end, every handle of a brick is checked for what a crash may have left.
+"""Crash recovery: after an unclean shutdown, a sweep checks every handle of the brick.
 
-A killed process leaves at most one handle without a name, that of the object which it was making or removing. A machine
-that goes down may also have kept one and lost the other of two things that belong together. A lookup repairs everything
-that a name still leads to. The sweep repairs the rest, and the heal index:
+A killed process leaves at most one handle without a name, that of the object it was creating or removing. A machine
+crash may also persist only one of two related updates. A lookup repairs everything that is still reachable by name. The
+sweep repairs the rest, and the heal index:
 
-- a handle without an object, or of an object without a name, is removed, together with its sidecar row;
-- an object that the sidecar does not know gets back the gfid that its handle says;
-- an object that bears marks and is not in the heal index is listed there, and one without marks is unlisted;
-- the record of a file's earlier contents is dropped if the file is gone, once no copy is behind.
+- A handle whose object is gone or has no name is removed, together with its sidecar row.
+- An object that is missing from the sidecar gets its gfid back from its handle.
+- An object with nonzero counters is added to the heal index, and one without is removed from it.
+- The journaled pre-image of a deleted file is dropped, provided that no replica is behind.
 
-The sweep runs while the brick is in use, a few handles at a time. If the brick ends earlier, the next start repeats it.
+The sweep runs while the brick is in use, a few handles at a time. If the brick stops first, the next start repeats it.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from .handles import DEPTH_MAX, handle_name, is_symlink_alone
 from .places import NOWHERE, itself, where
 
 SLICE = 64
-"""How many handles are checked without a pause."""
+"""The number of handles checked between yields."""
 
 
 def sweep(brick: Brick) -> Iterator[None]:
-    """Yields between slices, so that the caller can let fops run."""
+    """Run the sweep, yielding between slices so that the caller can let fops run."""
     for gfid in _handles(brick):
         if gfid is None:
             yield
             continue
-        with suppress(PermissionError):  # this user may not look: the object stays as it is
+        with suppress(PermissionError):  # inaccessible to this user: leave the object as it is
             _check(brick, gfid)
     last = Gfid()
     while known := brick.metadata.gfids(last, SLICE):
@@ -53,8 +53,11 @@ def sweep(brick: Brick) -> Iterator[None]:
 
 
 def drop_handles_without_gfid(brick: Brick) -> None:
-    """For a brick that was copied without its extended attributes, before it is used. `tar` keeps hard links: then a
-    file would have no gfid by its name, and its old one by its handle. A heal would write into the wrong file."""
+    """Remove the file handles whose gfid is not stored on the file. Call this before the brick is used.
+
+    This is for a brick that was copied without its xattrs. `tar` preserves hard links, so a file would have no gfid
+    when found by name, but its old gfid when found by handle. A heal would then write to the wrong file.
+    """
     for gfid in filter(None, _handles(brick)):
         st = brick.handles.stat(gfid)
         if st is not None and st.st_nlink > 1:
@@ -64,7 +67,7 @@ def drop_handles_without_gfid(brick: Brick) -> None:
 
 
 def _handles(brick: Brick) -> Iterator[Gfid | None]:
-    """The gfids of all handles; None after each slice."""
+    """Yield the gfid of every handle, and None after each slice."""
     for outer in _folders(brick, b"."):
         for inner in _folders(brick, outer):
             with _listed(brick, outer + b"/" + inner) as names:
@@ -83,7 +86,7 @@ def _folders(brick: Brick, above: bytes) -> list[bytes]:
 
 @contextmanager
 def _listed(brick: Brick, folder: bytes) -> Iterator[Iterator[bytes]]:
-    """The names in one of the brick's own folders, read one by one."""
+    """Provide a lazy iterator over the names in a directory below `.glusterfs`."""
     fd = brick.disk.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=brick.fd)
     try:
         with brick.disk.scandir(fd) as entries:
@@ -110,7 +113,7 @@ def _check(brick: Brick, gfid: Gfid) -> None:
         brick.marks.relist(gfid, at)
     elif is_symlink_alone(st) and _directory_is_there(brick, gfid):
         brick.marks.relist(gfid, itself(brick.directory(gfid)))
-    else:  # if the sidecar knows a place of the object, a lookup makes the handle again and lists the object
+    else:  # if the sidecar knows the object's location, a lookup recreates the handle and the index entry
         brick.index.drop(INDEXES, gfid)
         brick.missed.removed(gfid)
         brick.directories.drop(gfid)
@@ -118,8 +121,10 @@ def _check(brick: Brick, gfid: Gfid) -> None:
 
 
 def _directory_is_there(brick: Brick, gfid: Gfid) -> bool:
-    """Whether the handle leads to a directory. The directory, and those above it, get back gfids that the sidecar has
-    lost."""
+    """Return whether the handle leads to a directory.
+
+    Also restores any gfids of the directory and its ancestors that the sidecar has lost.
+    """
     way = [gfid]
     while brick.directories.known(way[-1]) is None:
         place = brick.handles.place(way[-1])
@@ -137,7 +142,7 @@ def _directory_is_there(brick: Brick, gfid: Gfid) -> bool:
 
 
 def _recognise(brick: Brick, gfid: Gfid) -> None:
-    """Find a directory by its handle. If the sidecar has lost its gfid, record it again. ESTALE."""
+    """Find a directory by its handle, and record its gfid again if the sidecar has lost it. May raise ESTALE."""
     try:
         brick.directory(gfid)
     except OSError as error:

@@ -1,8 +1,8 @@
-"""Times that GlusterFS keeps in `trusted.glusterfs.mdata`, beside those of the file system.
+"""Client timestamps, which GlusterFS stores in `trusted.glusterfs.mdata` in addition to the file system's.
 
-A GlusterFS client stamps its calls with its own clock, so that all copies of an object have the same times. If the root
-of a brick has such times, all its objects do, and callers are told these. On any other brick no object has them, and
-none is given any.
+A GlusterFS client stamps its calls with its own clock, so that all replicas of an object have the same times. If the
+root of a brick has client timestamps, all its objects do, and callers see them instead of the file system's. On any
+other brick no object has them, and none are added.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from .places import Where, where
 KEY = "trusted.glusterfs.mdata"
 VERSION = 1
 _LAYOUT = struct.Struct(">BQqQqQqQ")
-"""Version, flags (0); ctime, mtime, atime, each in seconds (with a sign) and nanoseconds."""
+"""Version, flags (0), then ctime, mtime and atime, each as signed seconds and nanoseconds."""
 _SECOND = 10**9
 _DAY = 24 * 3600 * _SECOND
 
 
 @frozen
 class Times:
-    """Nanoseconds since 1970."""
+    """An object's timestamps, in nanoseconds since the epoch."""
 
     ctime_ns: int
     mtime_ns: int
@@ -44,7 +44,7 @@ class Times:
 
     @classmethod
     def unpacked(cls, value: bytes) -> Times | None:
-        """None if the value has a form that this version does not know."""
+        """Parse a stored value. Return None if its format is unknown."""
         if len(value) != _LAYOUT.size or value[0] != VERSION:
             return None
         _, _, *numbers = _LAYOUT.unpack(value)
@@ -62,7 +62,7 @@ class Times:
         )
 
     def stamped(self, stamp: Stamp, now_ns: int) -> Times:
-        """Of two calls the later stamp counts, in whichever order they arrive."""
+        """Return the times after a stamped call. The later stamp wins, regardless of arrival order."""
         later = self.replaced(stamp, now_ns)
         return Times(
             max(later.ctime_ns, self.ctime_ns),
@@ -71,12 +71,12 @@ class Times:
         )
 
     def read_at(self, now_ns: int) -> Times:
-        """The times after a read. As with relatime, atime is written once after each change, and once a day."""
+        """Return the times after a read. As with relatime, atime is updated once per change and once a day."""
         stale = self.atime_ns <= max(self.mtime_ns, self.ctime_ns) or now_ns - self.atime_ns >= _DAY
         return self.stamped(Stamp.ATIME, now_ns) if stale else self
 
     def over(self, iatt: Iatt) -> Iatt:
-        """The same attributes with these times."""
+        """Return a copy of `iatt` with these times."""
         values = {name: getattr(iatt.st, name) for name in STAT_FIELDS}
         values.update(st_ctime_ns=self.ctime_ns, st_mtime_ns=self.mtime_ns, st_atime_ns=self.atime_ns)
         return Iatt(iatt.gfid, Stat(**values), iatt.links_hidden)
@@ -84,20 +84,19 @@ class Times:
 
 @define(eq=False)
 class KeptTimes:
-    """The times of one brick's objects. The last ones used are cached, which is safe because only this brick writes
-    them."""
+    """The client timestamps of one brick. Recent ones are cached, which is safe because only this brick writes them."""
 
     brick: Brick
     _known: dict[Gfid, Times | None] = field(factory=dict, init=False)
 
     @classmethod
     def of_brick(cls, brick: Brick) -> KeptTimes | None:
-        """None if the root has no such times: then no object has."""
+        """Return the brick's timestamps, or None if the root has none, in which case no object does."""
         times = cls(brick)
         return None if times.of(ROOT_GFID) is None else times
 
     def of(self, gfid: Gfid) -> Times | None:
-        """None if the object has no such times, or is gone."""
+        """Return an object's timestamps, or None if it has none or no longer exists."""
         try:
             return self._known[gfid]
         except KeyError:
@@ -110,11 +109,11 @@ class KeptTimes:
         return iatt if times is None else times.over(iatt)
 
     def forget(self, gfid: Gfid) -> None:
-        """The gfid is given to a new object."""
+        """Drop the cached timestamps of a gfid that now belongs to a new object."""
         self._known.pop(gfid, None)
 
     def stamp(self, gfid: Gfid, stamp: Stamp, now_ns: int, begin: bool) -> None:
-        """Set times of an object to `now_ns`. An object without such times is given some only if `begin`."""
+        """Advance the selected timestamps to `now_ns`. An object that has none gets them only if `begin` is true."""
         times = self.of(gfid)
         if times is not None:
             self._keep(gfid, times, times.stamped(stamp, now_ns))
@@ -127,7 +126,7 @@ class KeptTimes:
             self._keep(gfid, times, times.read_at(now_ns))
 
     def was_set(self, gfid: Gfid, mtime: bool, atime: bool) -> None:
-        """A caller has set times of the file system. Copy them, even if they go backwards."""
+        """Copy the file system times that a caller has set explicitly, even if they go backwards."""
         times, at = self.of(gfid), self._at(gfid)
         if times is None or at is None:
             return
@@ -149,7 +148,7 @@ class KeptTimes:
         return times
 
     def _at(self, gfid: Gfid) -> tuple[Where, os.stat_result] | None:
-        """How to reach an object, also one that is open and has no name, and its attributes. None if it is gone."""
+        """Return an object's xattr target and stat result, or None if it is gone. Also finds unlinked open files."""
         brick = self.brick
         with suppress(OSError):
             if gfid in brick.unlinked:
@@ -161,8 +160,7 @@ class KeptTimes:
 
 
 def put_times(times: KeptTimes, reply: object, before: bool) -> None:
-    """Put the objects' times into the attributes of a reply: with `before` those from before the fop, else all
-    others."""
+    """Apply client timestamps to a reply: to its `pre` attributes if `before` is true, otherwise to all others."""
     for name in _iatt_fields(type(reply)):
         if name.startswith("pre") is before:
             iatt = getattr(reply, name)

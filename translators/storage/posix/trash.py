@@ -1,4 +1,4 @@
-"""Removing a whole directory tree: one rename takes it out of the volume, then its contents are removed one by one."""
+"""Recursive directory removal: one rename detaches the tree from the volume, and its contents are then deleted."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .places import Found, where
 
 
 def remove_tree(brick: Brick, found: Found) -> None:
-    """Remove a directory with everything in it. Callers see all of it disappear at once."""
+    """Remove a directory tree. To callers, the removal is atomic."""
     in_trash = LANDFILL + b"/" + _trash_name(found)
     failed = _moved(brick, found, brick.fd, in_trash)
     brick.clean_up(found)
@@ -31,12 +31,14 @@ def _moved(brick: Brick, found: Found, dir_fd: int, in_trash: bytes) -> OSError 
 
 
 def empty_trash(brick: Brick) -> None:
-    """Remove everything in the trash. A directory inside another is first moved up to the trash, so there is no
-    recursion, however deep the tree is."""
+    """Remove everything in the trash.
+
+    Each subdirectory is first moved to the top of the trash, so no recursion is needed, however deep the tree is.
+    """
     trash = brick.disk.open(LANDFILL, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=brick.fd)
     try:
         while names := brick.disk.listdir(trash):
-            brick.disk.fsync(trash)  # else a power loss could bring back a tree with parts missing
+            brick.disk.fsync(trash)  # otherwise a power loss could bring back a partly deleted tree
             for name in names:
                 _remove_one(brick, trash, os.fsencode(name))
     finally:
@@ -44,7 +46,7 @@ def empty_trash(brick: Brick) -> None:
 
 
 def _trash_name(found: Found) -> bytes:
-    """The name of a directory in the trash: its gfid, or its inode number if it has none."""
+    """Return a directory's name in the trash: its gfid, or its inode number if it has none."""
     return (found.gfid.text if found.gfid != NULL_GFID else f"{found.st.st_ino}").encode()
 
 
@@ -66,7 +68,7 @@ def _remove_one(brick: Brick, trash: int, name: bytes) -> None:
 
 
 def _remove_entry(brick: Brick, trash: int, parent: Gfid, fd: int, name: bytes) -> None:
-    """Remove one name from a directory in the trash. The handle is removed only if it belongs to this object."""
+    """Remove one entry of a directory in the trash. The handle is removed only if it belongs to this object."""
     st = brick.disk.stat(name, dir_fd=fd, follow_symlinks=False)
     claim = brick.metadata.claim(where(fd, name), st, (parent, name))
     found = Found(NULL_GFID if claim is None else claim[0], fd, name, st)

@@ -1,6 +1,6 @@
-"""Recognises the empty mount point of a disk that is not mounted: /etc/fstab names it, and the mount table does not.
+"""Detection of the empty mount point of an unmounted disk: it is in /etc/fstab but not in the mount table.
 
-A new brick there would take files to the disk of the system. They would vanish once the right disk is mounted.
+A new brick there would write its files to the system disk, and mounting the right disk would hide them.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from .mounts import types_by_mount_point, unescaped
 FSTAB = "/etc/fstab"
 FSTAB_BYTES_MAX = 1 << 20
 NO_COPY = "no copy is here: a new disk or an empty mount point?"
-"""Why a brick that was lost stays down beside a directory that is no brick."""
+"""The down reason when a lost brick's directory exists but is not a brick."""
 
 
 def check_mounted(disk: Disk, directory: str, root_fd: int) -> None:
-    """ENODEV: the open directory is, or lies below, a mount point where a disk is missing."""
+    """Raise ENODEV if the open directory is at or below a mount point whose disk is not mounted."""
     name = ""
     with suppress(OSError):
-        here = disk.readlink(b"/proc/self/fd/%d" % root_fd)  # behind all symlinks, as the mount table has it
+        here = disk.readlink(b"/proc/self/fd/%d" % root_fd)  # with symlinks resolved, as in the mount table
         name = missing_by_fstab(disk, os.fsdecode(here))
     if name:
         what = f"{name} is not mounted (to mount it: mount {name})"
@@ -33,8 +33,11 @@ def check_mounted(disk: Disk, directory: str, root_fd: int) -> None:
 
 
 def brick_at(disk: Disk, directory: str) -> os.stat_result:
-    """What `.glusterfs` is at the directory of a brick that was lost. ENOENT the directory is missing; ENODEV no brick
-    is there. People read this as the reason why the copy is away, so each look must give the same words."""
+    """Stat `.glusterfs` in a brick's directory.
+
+    Raises ENOENT if the directory is missing, and ENODEV if it is not a brick. The message is shown as the reason why
+    the replica is offline, so it must be the same on every check.
+    """
     try:
         return disk.stat(os.path.join(directory, os.fsdecode(RESERVED_IN_ROOT)))
     except (FileNotFoundError, NotADirectoryError):
@@ -48,8 +51,11 @@ def brick_at(disk: Disk, directory: str) -> os.stat_result:
 
 
 def may_be_made(disk: Disk, directory: str) -> bool:
-    """Whether a directory that is missing can be made without harm. Its disk may only be away: then the folder above is
-    missing, too, or is an empty mount point, or fstab names it."""
+    """Return whether a missing directory is safe to create.
+
+    It is not if its disk may merely be unmounted, that is, if the parent is also missing, is an empty directory with
+    nothing mounted on it, or is at or below an unmounted fstab entry.
+    """
     above = os.path.dirname(os.path.abspath(directory))
     with suppress(OSError):
         fd = disk.open(above, os.O_RDONLY | os.O_DIRECTORY)
@@ -62,9 +68,9 @@ def may_be_made(disk: Disk, directory: str) -> bool:
 
 
 def missing_mount(directory: bytes, fstab: bytes, mountinfo: bytes) -> bytes:
-    """The mount point that a directory is or lies below, if `fstab` names it and nothing is mounted there; else b"".
+    """Return the mount point at or above `directory` that is in `fstab` but not mounted, or b"".
 
-    A file system that is mounted nearer to the directory makes the points above it irrelevant.
+    A file system that is mounted closer to the directory makes the mount points above it irrelevant.
     """
     wanted, mounted, here = _points(fstab), types_by_mount_point(mountinfo), directory
     while len(here) > 1 and here not in mounted:
@@ -75,14 +81,14 @@ def missing_mount(directory: bytes, fstab: bytes, mountinfo: bytes) -> bytes:
 
 
 def missing_by_fstab(disk: Disk, directory: str) -> str:
-    """As `missing_mount`; "" also if nothing is known."""
-    with suppress(OSError):  # without /etc/fstab, or without a mount table
+    """Like `missing_mount`, using this system's tables. Also returns "" if they are unavailable."""
+    with suppress(OSError):  # no /etc/fstab, or no mount table
         return os.fsdecode(missing_mount(os.fsencode(directory), _fstab(disk), disk.mounts()))
     return ""
 
 
 def _points(fstab: bytes) -> set[bytes]:
-    """The mount points of an fstab(5). Swap has none: there stands `none` or `swap`."""
+    """Return the mount points in an fstab(5). Swap entries, which have `none` or `swap` there, are skipped."""
     lines = [line.split() for line in fstab.splitlines() if not line.lstrip().startswith(b"#")]
     points = [unescaped(fields[1]) for fields in lines if len(fields) > 2]
     return {os.path.normpath(point) for point in points if point.startswith(b"/")}

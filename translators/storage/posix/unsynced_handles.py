@@ -1,9 +1,9 @@
-"""The handles that an fsyncdir has to sync together with the directory.
+"""Tracking of the handles that an fsyncdir must sync together with the directory.
 
-After a power loss a name alone is enough for callers that look it up, because a lookup makes the handle again. But a
-client that holds a gfid needs the handle, and so does a healer that reads the gfid in the heal index. So the brick
-remembers which objects got a name in a directory since its last fsyncdir, and then syncs the folders of their handles
-too. Making an object costs no fsync.
+After a power loss, a name alone is enough for a lookup, which recreates the handle. But a client that holds a gfid
+needs the handle, and so does a healer that reads the gfid from the heal index. The brick therefore tracks the objects
+that got a name in each directory since its last fsyncdir, and the next one also syncs their handle directories.
+Creating an object needs no fsync.
 """
 
 from __future__ import annotations
@@ -18,13 +18,12 @@ from volgraph.graph.lazy_attrs import define, field
 from .handles import handle_name
 
 NAMES_MAX = 4096
-"""How many objects are remembered. Beyond that an fsyncdir syncs the whole file system, which is cheaper than so many
-folders."""
+"""The maximum number of tracked objects. Beyond it fsyncdir uses syncfs, which is cheaper than that many fsyncs."""
 
 
 @define(eq=False)
 class HandlesToSync:
-    """The handles to sync together with one directory. `all`: not 0 if more objects got a name than are remembered."""
+    """The handles to sync with one directory. `all` is nonzero if tracking overflowed, which requires a syncfs."""
 
     parent: Gfid
     named: dict[Gfid, int]
@@ -37,7 +36,7 @@ class HandlesToSync:
         else:
             inner = {handle_name(gfid)[:5] for gfid in self.named}
             for folder in (*sorted(inner), *sorted({name[:2] for name in inner})):
-                with suppress(FileNotFoundError):  # an object without a handle: this file system refuses hard links
+                with suppress(FileNotFoundError):  # the object has no handle: the file system lacks hard links
                     _sync_folder(disk, glusterfs_fd, folder)
             disk.fsync(glusterfs_fd)
         self.synced = True
@@ -61,7 +60,7 @@ class UnsyncedHandles:
     _overflow: int = field(init=False, default=0)
 
     def named(self, parent: Gfid, gfid: Gfid) -> None:
-        """An object gets a name in a directory, or another handle."""
+        """Record that an object gets a name in `parent`, or a new handle."""
         self._number += 1
         there = self._named.get(parent)
         if there is None:
@@ -74,15 +73,17 @@ class UnsyncedHandles:
             self._count, self._overflow = 0, self._number
 
     def of(self, parent: Gfid) -> HandlesToSync | None:
-        """The handles that a sync of the directory has to include if it begins now; None if there are none."""
+        """Return the handles that a sync of the directory must include if it starts now, or None."""
         there = self._named.get(parent)
         return (
             None if there is None and not self._overflow else HandlesToSync(parent, dict(there or ()), self._overflow)
         )
 
     def synced(self, done: HandlesToSync) -> None:
-        """The sync has ended. Forget what it included, but not objects that were named again meanwhile. If the sync
-        failed, forget nothing."""
+        """Forget the handles that a finished sync covered, except those of objects that were named again meanwhile.
+
+        If the sync failed, nothing is forgotten.
+        """
         if not done.synced:
             return
         if self._overflow == done.all:

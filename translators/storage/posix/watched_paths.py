@@ -1,7 +1,7 @@
-"""The paths of directories that are used often. They count until the kernel tells of a move (see `move_watch`).
+"""A cache of the paths of frequently used directories, valid until the kernel reports a move (see `MoveWatch`).
 
-Asking the kernel where a directory is takes four times as long as asking it for news. Without a watch the answers are
-the same, only slower: so it is if the user's limits of inotify are used up.
+Asking the kernel for a directory's path takes four times as long as polling for events. Without a watch, as when the
+user's inotify limits are exhausted, the results are the same but slower.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
     from .move_watch import MoveWatch
 
 USES_MIN = 200
-"""A directory is watched after so many uses. The end of a watch takes milliseconds, which a short command saves."""
+"""The number of uses before a directory is watched. Closing a watch takes milliseconds, which short commands avoid."""
 WATCHED_MAX = 256
-"""With so many directories the watch begins anew. The user's other programs draw on the same limit."""
+"""The number of watches at which all are reset. The user's other processes share the same inotify limit."""
 
 
 @define(eq=False)
 class WatchedPaths:
-    """For the open directories of one brick. Paths begin below its root."""
+    """The watched paths of one brick's open directories, relative to its root."""
 
     disk: Disk
     root_fd: int
@@ -38,8 +38,10 @@ class WatchedPaths:
     _watch: MoveWatch | None = field(init=False, default=None)
 
     def fd_at(self, directory: Gfid, path: bytes) -> int | None:
-        """The descriptor of a directory that is known to be at this path now, unless it was removed: the kernel does
-        not tell that while it is open."""
+        """Return a directory's descriptor if it is known to be at `path` now, or None.
+
+        The directory may have been removed, because the kernel does not report that while it is open.
+        """
         known = self._known.get(directory)
         if known is None or known[0] != path or self._watch is None:
             return None
@@ -49,7 +51,7 @@ class WatchedPaths:
         return known[1]
 
     def seen_at(self, directory: Gfid, fd: int, root: bytes, path: bytes) -> None:
-        """The kernel has said that the directory is at `root + path`."""
+        """Count a use of a directory that the kernel has reported at `root + path`, and watch it after `USES_MIN`."""
         uses = self._uses[directory] = self._uses.get(directory, 0) + 1
         if uses == USES_MIN:
             with suppress(OSError):
@@ -60,14 +62,14 @@ class WatchedPaths:
 
         disk, whole = self.disk, root + path
         if self._watch is None:
-            if may_hang(disk, os.fsdecode(root)):  # this kernel does not hear what other machines move
+            if may_hang(disk, os.fsdecode(root)):  # inotify does not report renames by other machines
                 return
             self._watch = MoveWatch()
         if len(self._watch.watched) >= WATCHED_MAX or self._watch.news(0, 2):
             self._begin_anew(self._watch)
         self._watch.add(fd, whole.count(b"/"))
         is_uncovered = os.path.samestat(disk.stat(path, dir_fd=self.root_fd, follow_symlinks=False), disk.fstat(fd))
-        if is_uncovered and disk.readlink(link_to(fd)) == whole:  # it may have moved before the watch
+        if is_uncovered and disk.readlink(link_to(fd)) == whole:  # it may have moved before the watch began
             self._known[directory] = path, fd
 
     def _begin_anew(self, watch: MoveWatch) -> None:
@@ -76,7 +78,7 @@ class WatchedPaths:
         watch.clear()
 
     def forget(self, directory: Gfid) -> None:
-        """Its descriptor is about to be closed."""
+        """Drop a directory whose descriptor is about to be closed."""
         self._known.pop(directory, None)
         self._uses.pop(directory, None)
 

@@ -1,6 +1,6 @@
 """The threads of one brick, for calls that may block or never return.
 
-Only this brick's calls run there, so a disk that hangs stops no other brick.
+They run only this brick's calls, so a hung disk does not stall other bricks.
 """
 
 from __future__ import annotations
@@ -18,40 +18,41 @@ from volgraph.graph.seams import Blocking, Clock
 R = TypeVar("R")
 
 WAITING_MAX = 1 << 14
-"""How many calls may wait for the threads."""
+"""The maximum number of outstanding calls."""
 SECOND_LOOK = 0.02
-"""Seconds between the time-out of a call and a second look. An event loop that was held up receives late answers in
-that time."""
+"""The grace period after a call times out, in seconds. It lets a stalled event loop receive late results."""
 
 
 @define(eq=False)
 class Worker:
-    """Runs calls on threads of its own. `hangs` is called when a call takes longer than `patience` seconds; that works
-    with a single thread only."""
+    """Runs calls on dedicated threads.
+
+    `hangs` is called when a call takes longer than `patience` seconds. That detection requires a single thread.
+    """
 
     blocking: Blocking
     clock: Clock
     patience: float = math.inf
     hangs: Callable[[], None] = lambda: None
     era: int = field(init=False, default=0)
-    """Counts how often all calls were given up. A call that was queued in an earlier era does not run any more."""
+    """A generation number that `give_up` increments. Calls queued in an earlier generation do not start."""
     closed: bool = field(init=False, default=False)
     _on_the_way: dict[ReplyFuture[Any], None] = field(init=False, factory=dict)
-    """The calls that have not returned yet, given up or not."""
+    """The calls that have not returned yet, including abandoned ones."""
     _first_since: float = field(init=False, default=0.0)
-    """When the oldest of these calls began. There is one thread, and it keeps the order."""
+    """The start time of the oldest outstanding call. A single thread runs the calls in order."""
     _begun: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
     _idle: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
 
     def run(self, call: Callable[..., R], *args: object) -> ReplyFuture[R] | ReadyReply[R]:
-        """Run a call, unless it is given up before it begins. EAGAIN too many calls wait already."""
+        """Run a call, unless `give_up` is called before it starts. Raises EAGAIN if the queue is full."""
         self.check_room()
         return self.run_anyway(self._run_in_era, self.era, call, args)
 
     def run_anyway(self, call: Callable[..., R], *args: object) -> ReplyFuture[R] | ReadyReply[R]:
-        """Run a call that gives something back: it runs even if all calls are given up."""
+        """Run a call even if `give_up` is called first. Use this for calls that release a resource."""
         result = self.blocking.run(call, *args)
-        if not isinstance(result, ReplyFuture):  # a seam without threads: the call has run
+        if not isinstance(result, ReplyFuture):  # a seam without threads has already run the call
             assert isinstance(result, ReadyReply)
             return result
         answer: ReplyFuture[R] = ReplyFuture()
@@ -64,17 +65,17 @@ class Worker:
         return answer
 
     def check_room(self) -> None:
-        """EAGAIN too many calls wait already."""
+        """Raise EAGAIN if the queue is full."""
         if len(self._on_the_way) >= WAITING_MAX:
             raise fail(errno.EAGAIN, f"{WAITING_MAX} calls wait for the disk")
 
     def check(self, era: int) -> None:
-        """Called on a thread: ENOTCONN if calls of this era have been given up."""
+        """Raise ENOTCONN if the calls of generation `era` have been abandoned. Called on a worker thread."""
         if era != self.era:
             raise fail(errno.ENOTCONN, "the brick went down before this call began")
 
     def give_up(self, reason: str) -> None:
-        """Answer all waiting calls with ENOTCONN. A call that is running goes on, and its result is dropped."""
+        """Fail all outstanding calls with ENOTCONN. A running call continues, and its result is discarded."""
         self.era += 1
         for answer in list(self._on_the_way):
             answer.reject(fail(errno.ENOTCONN, reason))
@@ -84,12 +85,12 @@ class Worker:
         return bool(self._on_the_way)
 
     async def idle(self) -> None:
-        """Return when every call has returned, also those that were given up."""
+        """Wait until every call has returned, including abandoned ones."""
         while self._on_the_way:
             await self._idle
 
     async def watch(self) -> None:
-        """Watch for calls that hang, for ever."""
+        """Watch for hung calls until cancelled."""
         while True:
             if not self._on_the_way:
                 self._begun = ReplyFuture()
@@ -103,7 +104,7 @@ class Worker:
                     await self.idle()
 
     def close(self) -> None:
-        """The last call. The threads end when their current calls return."""
+        """Shut the worker down. Its threads exit when their current calls return."""
         self.closed = True
         self.blocking.close()
 

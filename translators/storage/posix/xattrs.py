@@ -1,4 +1,4 @@
-"""storage/posix: extended attributes, and the counters of replication among them."""
+"""The xattr fops of storage/posix, including xattrop on the changelog counters."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from .places import Found, Where
 from .xdata import XdataAnswers
 
 PATHINFO = "trusted.glusterfs.pathinfo"
-"""Asked of the root: where this brick is. A healer of GlusterFS crawls only the bricks of its own host."""
+"""A virtual xattr of the root that gives the brick's location. A GlusterFS healer crawls only its own host's bricks."""
 
 ONLY_BYTES = frozenset((bytes,))
 
@@ -59,7 +59,7 @@ class XattrFops:
         found = self.objects.found(loc)
         if name == LAST_EQUAL_KEY and found.is_file and permission.exempt(call):
             known, now = self.node.brick.last_equal, self.node.seams.clock.time_ns()
-            if known.is_current(found.gfid, found.st):  # a healer does not store such a row again
+            if known.is_current(found.gfid, found.st):  # a healer does not store a current baseline again
                 self.node.brick.stamps.accept(call, found.gfid, found.st)
             return ReadyReply(Xattrs({name: known.answer(found.gfid, found.st, now)}))
         return ReadyReply(self._get(call, found.gfid, found.where, name))
@@ -81,7 +81,7 @@ class XattrFops:
             return Xattrs({name: self.node.brick.missed.answer(call)})
         if name == PATHINFO and gfid == ROOT_GFID:
             return Xattrs({name: os.fsencode(f"<POSIX({self.node.directory}):{gethostname()}:{self.node.directory}/>")})
-        if name == PATH_KEY:  # a healer of GlusterFS skips objects for which it gets no answer
+        if name == PATH_KEY:  # a GlusterFS healer skips objects for which this key fails
             return Xattrs({name: self.node.brick.handles.path(gfid) or unknown_path(gfid)})
         if name == HANDLE_TIME_KEY:
             return Xattrs({name: b"%d" % self.node.brick.handles.folder_time_ns(gfid)})
@@ -92,8 +92,11 @@ class XattrFops:
 
     @retry_with_owner_access
     def setxattr(self, call: Call, loc: Loc, values: Mapping[str, bytes], flags: int = 0) -> ReadyReply[Acknowledged]:
-        """The system itself (a pid below zero) sets `volgraph.suspect` of the root to `0` when everything that the
-        brick may have lost has been healed."""
+        """Set xattrs.
+
+        An internal call (a negative pid) sets `volgraph.suspect` on the root to `0` once everything that the brick may
+        have lost has been healed.
+        """
         if SUSPECT_KEY in values:
             return ReadyReply(self._trust(call, loc, values))
         found = self.objects.found(loc)
@@ -116,7 +119,7 @@ class XattrFops:
         return Acknowledged()
 
     def _set(self, call: Call, gfid: Gfid, at: Where, values: Mapping[str, bytes], flags: int) -> Acknowledged:
-        """The brick's own bookkeeping (`trusted.gfid` and the like) is ignored without an error, as in GlusterFS."""
+        """Set xattrs. As in GlusterFS, bookkeeping keys such as `trusted.gfid` are silently ignored."""
         wanted = {key: bytes(value) for key, value in values.items() if not is_bookkeeping(key)}
         check_xattrs(wanted)
         check_xattr_flags(flags)
@@ -187,15 +190,17 @@ class XattrFops:
     def _join(
         self, call: Call, gfid: Gfid, at: Where, kind: XattropKind, values: Mapping[str, bytes]
     ) -> dict[str, bytes]:
-        """Read the counters, join them and write them, with no other fop in between. Nothing is written before every
-        sum is known."""
+        """Apply an xattrop as one read-modify-write, with no other fop in between.
+
+        Nothing is written until every new value has been computed.
+        """
         brick = self.node.brick
         if call.uid:
             access_checks.check_xattrop(brick, call, at, values)
         self.node.mirrors.observe(call, values)
         stored = brick.marks.counters_before(gfid, at, values)
         sent = tuple(values.items())
-        if not ONLY_BYTES.issuperset(map(type, values.values())):  # other buffers cannot be the key of a cache
+        if not ONLY_BYTES.issuperset(map(type, values.values())):  # other buffer types cannot be cache keys
             sent = tuple((key, bytes(value)) for key, value in sent)
         if (counted := counting(kind, tuple(stored.items()), sent)) is not None:
             answer, change = counted
@@ -212,7 +217,7 @@ class XattrFops:
         return answer.copy()
 
     def _object(self, fd: Fd) -> tuple[Gfid, Where]:
-        """The object of an fd, and how its attributes are reached."""
+        """Return the gfid and the xattr target of an fd."""
         slot = fd.slots.get(self.node)
         if slot is not None:
             return slot.gfid, slot.fd

@@ -1,4 +1,4 @@
-"""The answers to the keys of a call's xdata."""
+"""Replies to the requests in a call's xdata."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ from .objects import Objects
 from .places import Place, Where
 
 CONTENT_MAX = 1 << 20
-"""The largest file that a lookup returns with its contents (`glusterfs.content`)."""
+"""The size of the largest file whose contents a lookup returns inline (`glusterfs.content`)."""
 
 ALL = "*"
 
 
 @define
 class Question:
-    """The keys of a call's xdata, by what it takes to answer them."""
+    """The keys of a call's xdata, grouped by how they are answered."""
 
     attributes: frozenset[str]
-    """Extended attributes, by their names."""
+    """The xattrs requested by exact name."""
     patterns: tuple[str, ...]
-    """They ask for all extended attributes that they match. `list-xattr` asks for every one."""
+    """Glob patterns that request all matching xattrs. `list-xattr` counts as `*`."""
     others: tuple[str, ...]
     only: str
-    """The extended attribute, if a single one is all that is asked."""
+    """The xattr name if the request consists of exactly one, or ""."""
 
 
 @lru_cache(maxsize=1024)
@@ -59,20 +59,22 @@ def _may_be_told(key: str) -> bool:
 
 @define(eq=False)
 class XdataAnswers:
-    """Answers what the xdata of a call asks about an object."""
+    """Builds the reply xdata for an object."""
 
     node: PosixLife
     objects: Objects
 
     def about(self, call: Call, iatt: Iatt, at: Where, place: Place | None = None) -> Xdata | None:
-        """The values of the xdata keys that a call asks for; unknown keys are left out. `place` is where a lookup or a
-        listing found the object."""
+        """Return the values of the xdata keys that a call requests, omitting unknown keys.
+
+        `place` is the location at which a lookup or a listing found the object.
+        """
         asked, node = call.xdata, self.node
         if not asked:
             return {SUSPECT_KEY: 1} if node.suspect and iatt.gfid == ROOT_GFID else None
         node.mirrors.observe(call, asked)
         question = _question(tuple(asked))
-        if question.only and not call.uid and iatt.gfid != ROOT_GFID:  # each name of a listing may come here
+        if question.only and not call.uid and iatt.gfid != ROOT_GFID:  # fast path: may run for each entry of a listing
             only = node.brick.metadata.get(iatt.gfid, at, question.only)
             return None if only is None else {question.only: only}
         answers: dict[str, Any] = self._xattrs(call, iatt.gfid, at, question)
@@ -99,7 +101,7 @@ class XdataAnswers:
         return found
 
     def _other(self, call: Call, iatt: Iatt, at: Where, place: Place | None, key: str) -> object:
-        """The answer to a key that names no extended attribute. None: there is none."""
+        """Return the value for a key that is not an xattr name, or None if it has none."""
         node, brick, value = self.node, self.node.brick, call.asked(key)
         if key == CONTENT_KEY:
             wanted = iatt.is_file and isinstance(value, int) and iatt.size <= min(value, CONTENT_MAX)
@@ -115,7 +117,7 @@ class XdataAnswers:
 
     def _content(self, iatt: Iatt, at: Where) -> bytes:
         if isinstance(at, int):
-            with suppress(OSError):  # a caller may have it open for writing only
+            with suppress(OSError):  # the descriptor may be write-only
                 return self.node.disk.pread(at, iatt.size, 0)
         with self.objects.anonymous(Call(), Fd(iatt.gfid), os.O_RDONLY) as slot:
             return self.node.disk.pread(slot.fd, iatt.size, 0)
