@@ -1,13 +1,13 @@
-"""Bricks: the leaves of a graph, which hold the files. `posix` keeps them in a directory of a file system, `memory` in
-memory, for tests.
+"""Bricks: the leaf translators that store files.
 
-Both give the same answers, by rules that they share:
+`posix` stores them in a directory of a file system, and `memory` in memory, for tests. Both behave the same way,
+because they share these modules:
 
-    leaf                                        their base class, and its lock table
+    leaf                                        the base class, which owns the lock table
     lock_table, lock_queue, lock_requests       inodelk, entrylk and fcntl locks
-    fd_locks                                    the record of fcntl locks that protocol/client and cluster/afr keep
-    permission, acl                             the rights of callers
-    xattrop, heal_index                         the counters of replication, and the lists of objects that have some
-    missed_record                               the changes that other copies missed, by name
-    name_rules, ranges                          the names and numbers that are refused
+    fd_locks                                    client-side tracking of fcntl locks, for protocol/client and cluster/afr
+    permission, acl                             permission checks
+    xattrop, heal_index                         changelog counters, and the indexes of objects that need healing
+    missed_record                               the journal of changes that other replicas missed, by name
+    name_rules, ranges                          validation of names and numeric arguments
 """

@@ -1,4 +1,4 @@
-"""POSIX access control lists, in the form in which Linux keeps them as extended attributes. Pure functions."""
+"""Pure functions on POSIX ACLs, in the xattr format of Linux."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ from volgraph.graph import fail
 
 ACCESS = "system.posix_acl_access"
 DEFAULT = "system.posix_acl_default"
-"""The list of a directory that new objects in it inherit."""
+"""The default ACL of a directory, which new objects in it inherit."""
 
 USER_OBJ, USER, GROUP_OBJ, GROUP, MASK, OTHER = 0x01, 0x02, 0x04, 0x08, 0x10, 0x20
-"""Tags of entries: the owner, a named user, the owning group, a named group, the mask, and all other users. The mask
-limits the rights of named users and of all groups."""
+"""Entry tags: the owner, a named user, the owning group, a named group, the mask, and all other users.
+
+The mask limits the permissions of named users and of all groups.
+"""
 NOBODY = 0xFFFFFFFF
 """The id of an entry that names no user or group."""
 
@@ -34,7 +36,7 @@ Acl = Sequence[AclEntry]
 
 
 def parse(value: bytes) -> list[AclEntry]:
-    """The entries in their order. EINVAL no valid list; EOPNOTSUPP a list of another version."""
+    """Parse an ACL into its entries. Raises EINVAL if it is invalid, and EOPNOTSUPP for an unknown version."""
     rest = len(value) - _VERSION.size
     if rest < 0 or rest % _ENTRY.size:
         raise fail(errno.EINVAL, "a list of access rights is cut off")
@@ -60,8 +62,11 @@ def _is_valid(acl: Acl) -> bool:
 
 
 def permitted(acl: Acl, uid: int, groups: frozenset[int], owner: int, owning_group: int, wanted: int) -> bool:
-    """Does one entry give the caller all rights that are `wanted`? As in acl(5): the first class that the caller is in
-    decides (owner, named users, groups, others). Within the groups one entry is enough."""
+    """Return whether a single entry grants the caller all `wanted` permissions.
+
+    As in acl(5), the first class that matches the caller decides: owner, named users, groups, others. Among the groups,
+    any one matching entry is enough.
+    """
     most = next((entry.rights for entry in acl if entry.tag == MASK), 7)
     in_a_group = False
     for tag, rights, id in acl:
@@ -78,29 +83,31 @@ def permitted(acl: Acl, uid: int, groups: frozenset[int], owner: int, owning_gro
     return False
 
 
-# --- a list and a mode say the same, and change together --------------------------------------------------------------
+# --- an ACL and the mode bits change together ------------------------------------------------------------------------
 
 
 def mode_of(acl: Acl) -> int:
-    """The nine bits of the mode for a list. If there is a mask, it gives the bits of the group."""
+    """Return the nine permission bits for an ACL. The group bits come from the mask if there is one."""
     by_tag = {entry.tag: entry.rights for entry in acl}
     return by_tag[USER_OBJ] << 6 | by_tag.get(MASK, by_tag[GROUP_OBJ]) << 3 | by_tag[OTHER]
 
 
 def is_only_a_mode(acl: Acl) -> bool:
-    """Does the list say no more than the nine bits of a mode? Such a list is not kept."""
+    """Return whether the ACL is equivalent to the permission bits. Such an ACL is not stored."""
     return not {USER, GROUP, MASK} & {entry.tag for entry in acl}
 
 
 def with_mode(acl: Acl, mode: int) -> list[AclEntry]:
-    """The list after a chmod."""
+    """Return the ACL after a chmod to `mode`."""
     group = MASK if any(entry.tag == MASK for entry in acl) else GROUP_OBJ
     new = {USER_OBJ: mode >> 6 & 7, group: mode >> 3 & 7, OTHER: mode & 7}
     return [entry._replace(rights=new.get(entry.tag, entry.rights)) for entry in acl]
 
 
 def inherited(default: Acl, mode: int) -> tuple[list[AclEntry], int]:
-    """The list and the mode of a new object in a directory with a `default` list. The object gets no right that the
-    caller's `mode` does not give."""
+    """Return the ACL and mode of a new object in a directory with the ACL `default`.
+
+    The object gets no permission that the requested `mode` does not grant.
+    """
     made = with_mode(default, mode_of(default) & mode)
     return made, mode_of(made)

@@ -1,7 +1,7 @@
-"""The record of fcntl locks that protocol/client and cluster/afr took through fds.
+"""Client-side tracking of the fcntl locks that protocol/client and cluster/afr have taken through fds.
 
-A brick forgets a lock when the connection that took it is lost. So the holder must remember its locks itself: to take
-them once more, or to make their fds unusable. Ranges split and join by the same rules as in the lock table of a brick.
+A brick drops a lock when the connection that took it is lost. The holder must therefore track its own locks, in order
+to reacquire them or to invalidate their fds. Ranges split and merge by the same rules as in a brick's lock table.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ from .lock_requests import as_flock, byte_range, flock_of
 
 @define(eq=False)
 class FdLock(Lock):
-    """A lock that is held, with the call and the fd that took it."""
+    """A held lock, with the call and the fd that took it."""
 
     fd: Fd = field(factory=Fd)
     call: Call = field(factory=Call)
     on: frozenset[int] = frozenset()
     """The children that hold it, by index. Empty for protocol/client, which has no children."""
     refused_at: float = math.inf
-    """When a child that had forgotten it first refused it, as another client held it there."""
+    """The time at which a child that had lost the lock first refused it because another client held it there."""
 
     @property
     def flock(self) -> Flock:
-        """The request that takes the lock once more."""
+        """The request that reacquires the lock."""
         return as_flock(self)
 
 
 class FdRanges(Ranges):
-    """Locks join only if the same fd took them and the same children hold them."""
+    """Ranges that merge only if the same fd took them and the same children hold them."""
 
     __slots__ = ()
 
@@ -60,19 +60,21 @@ class FdLocks:
             yield from list(queue.held)  # type: ignore[misc]
 
     def holds(self, lock: FdLock) -> bool:
-        """Is the lock still held, whole and unchanged?"""
+        """Return whether the lock is still held, whole and unchanged."""
         queue = self._files.get(lock.fd.gfid)
         return queue is not None and lock in queue.held
 
     def through(self, fd: Fd) -> list[FdLock]:
-        """The locks that were taken through this fd."""
+        """Return the locks that were taken through this fd."""
         queue = self._files.get(fd.gfid)
         return [] if queue is None else [lock for lock in queue.held if lock.fd is fd]  # type: ignore[misc, attr-defined]
 
     def kept(self, client: str, owner: bytes, gfid: Gfid, flock: Flock) -> list[Flock]:
-        """Requests that lead back to the owner's present locks in a range, after it has locked the whole range. The
-        parts that it holds come as locks, the gaps as unlocks, so that it never holds less than now. Empty if it holds
-        nothing there."""
+        """Return the requests that restore an owner's current locks in a range after it has locked the whole range.
+
+        The parts that it holds now are returned as locks and the gaps as unlocks, so it never holds less than it does
+        now. The list is empty if it holds nothing in the range.
+        """
         queue = self._files.get(gfid)
         start, end = byte_range(flock)
         wanted = Lock("", client, owner, False, start, end)
@@ -88,14 +90,14 @@ class FdLocks:
         return pieces
 
     def taken(self, call: Call, owner: bytes, fd: Fd, flock: Flock, on: frozenset[int] = frozenset()) -> None:
-        """A lock was granted. It replaces the locks that its owner held in the range, through this fd or another."""
+        """Record a granted lock. It replaces its owner's locks in that range, whichever fd took them."""
         queue = self._files.setdefault(fd.gfid, FdRanges(self._files, fd.gfid, self._tally))
         start, end = byte_range(flock)
         exclusive, call = flock.type == LockType.WRITE, call.with_xdata(None)
         queue.hold(FdLock("", call.client, owner, exclusive, start, end, pid=flock.pid, fd=fd, call=call, on=on))
 
     def given_back(self, client: str, owner: bytes, gfid: Gfid, flock: Flock | None = None) -> None:
-        """An owner has unlocked a range, or (None) the whole object."""
+        """Record that an owner has unlocked a range, or the whole object if `flock` is None."""
         queue = self._files.get(gfid)
         if queue is not None:
             start, end = (0, END) if flock is None else byte_range(flock)
@@ -109,14 +111,14 @@ class FdLocks:
         self._tidy(queue)
 
     def released(self, fd: Fd) -> list[FdLock]:
-        """The fd is closed, and its locks are given back with it. Returns them."""
+        """Remove and return the locks of a closed fd."""
         gone = self.through(fd)
         for lock in gone:
             self.forget(lock)
         return gone
 
     def disconnected(self, client: str) -> None:
-        """A client is gone, and its locks are given back."""
+        """Remove the locks of a disconnected client."""
         for queue in list(self._files.values()):
             queue.drop_client(client)
             self._tidy(queue)

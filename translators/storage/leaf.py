@@ -1,4 +1,4 @@
-"""`Leaf`: the base of both bricks, with their lock table, and the rules that both answer by."""
+"""The base class of both bricks, with their lock table and the rules that they share."""
 
 from __future__ import annotations
 
@@ -35,18 +35,17 @@ DOMAIN_PREFIX = "glusterfs.inodelk-dom-prefix:"
 OPEN_COUNT_KEYS = frozenset(("glusterfs.open-fd-count", "glusterfs.open-active-fd-count"))
 
 LISTING_BYTES_MAX = 1 << 20
-"""The most that one answer to readdir holds, whatever size the caller grants."""
+"""The maximum size of one readdir reply, regardless of the size requested."""
 ENTRY_BYTES = 24
 ENTRY_BYTES_WITH_IATT = 192
-"""The part of that size that one entry takes, besides its name."""
+"""The per-entry overhead, excluding the name, that counts against that size."""
 
 
 class Forgotten:
-    """Takes the place of the slot of an fd, which it keeps as `was`, when the brick forgets a lock that was taken
-    through the fd.
+    """A placeholder for the slot of an fd whose lock the brick has dropped. `was` is the original slot.
 
-    Every fop through the fd then answers EBADFD until it is closed, as another client may hold the lock by now. Fops
-    need no check for this: the error comes from the first attribute of the slot that they read.
+    Another client may hold the lock by now, so every fop on the fd fails with EBADFD until it is closed. Fops need no
+    explicit check: reading any attribute of the slot raises the error.
     """
 
     def __init__(self, was: Any = None) -> None:
@@ -58,16 +57,16 @@ class Forgotten:
 
 @attrs.define(eq=False)
 class Leaf(Translator):
-    """A translator without children that answers every fop itself, locks included."""
+    """A translator without children that implements every fop itself, including locks."""
 
     locks: LockTable = attrs.field(init=False, repr=False)
     mirrors: MirrorClients = attrs.field(init=False, factory=MirrorClients, repr=False)
     notices: bool = attrs.field(init=False, default=True, repr=False)
-    """Is the holder of a lock told that another client wants it?"""
+    """Whether a lock's holder is notified when another client wants the lock."""
     notice_delay: float = attrs.field(init=False, default=5.0, repr=False)
-    """Seconds between two such notices for one lock."""
+    """The minimum interval between contention notices for one lock, in seconds."""
     _lockers: dict[Fd, set[tuple[str, bytes, Gfid]]] = attrs.field(init=False, factory=dict, repr=False)
-    """For each fd through which fcntl locks were taken: client, lk owner and object of the locks."""
+    """The client, lk owner and gfid of the fcntl locks taken through each fd."""
 
     children_allowed: ClassVar[tuple[int, int | None]] = (0, 0)
     leaf_capabilities: ClassVar[frozenset[Capability]] = EVERYTHING
@@ -83,7 +82,7 @@ class Leaf(Translator):
         return self.seams.clock.monotonic()
 
     def set_notices(self, notices: bool, delay: float) -> None:
-        """Take over the options of a features/locks above."""
+        """Apply the options of a features/locks node above this brick."""
         self.notices, self.notice_delay = notices, delay
         self.locks.on_contention, self.locks.notice_delay = self._contended if notices else None, delay
 
@@ -94,10 +93,11 @@ class Leaf(Translator):
     def _lk_through(
         self, call: Call, fd: Fd, opened: bool, gfid: Gfid, command: LockCommand, flock: Flock
     ) -> ReadyReply[Locked] | ReplyFuture[Locked]:
-        """A lock of a program through an fd. `opened`: was it opened here?
+        """Handle an application's lock request on an fd. `opened` is whether the fd was opened at this node.
 
-        Any fd may take any lock. fcntl(2) asks for an fd that can write, and the kernel sees to that. flock(2) does
-        not, and here both look the same: an exclusive flock of a file that is open for reading would fail.
+        Any fd may take any lock. fcntl(2) requires a writable fd for a write lock, and the kernel enforces that.
+        flock(2) does not, and the two are indistinguishable here, so a check would reject an exclusive flock on a file
+        that is open for reading.
         """
         answer = self.locks.lk(call, gfid, command, flock)
         if opened and command != LockCommand.GET and flock.type != LockType.UNLOCK:
@@ -105,18 +105,18 @@ class Leaf(Translator):
         return answer
 
     def _unlock_through(self, fd: Fd) -> None:
-        """The fd is released: give back the locks that were taken through it. Without a flush they are still held."""
+        """Release the locks taken through an fd that is being released. They are still held if there was no flush."""
         for client, owner, gfid in self._lockers.pop(fd, ()):
             self.locks.abandon(client, owner, gfid)
 
     def _holders(self) -> dict[Fd, set[tuple[str, bytes, Gfid]]]:
-        """The part of `_lockers` whose locks are still held."""
+        """Return the entries of `_lockers` whose locks are still held."""
         holds = self.locks.lk_held
         found = {fd: {each for each in whose if holds(*each)} for fd, whose in self._lockers.items()}
         return {fd: whose for fd, whose in found.items() if whose}
 
     def _forget_locks(self) -> None:
-        """The brick went down, and its locks are gone. An fd through which one was held is EBADFD from now on."""
+        """Reset the lock table after the brick went down. Each fd that held a lock fails with EBADFD from now on."""
         for fd, whose in self._lockers.items():
             if whose and self in fd.slots:
                 fd.slots[self] = Forgotten(fd.slots[self])
@@ -128,8 +128,10 @@ class Leaf(Translator):
     def _count(
         self, gfid: Gfid, key: str, value: object, open_fds: int, place: tuple[Gfid, bytes] | None
     ) -> int | None:
-        """The answer to a key of xdata that asks for a number of fds or locks. None for any other key. `place` is the
-        name by which the object was found."""
+        """Return the value of an xdata key that requests a count of fds or locks, or None for any other key.
+
+        `place` is the directory entry through which the object was found.
+        """
         if key in OPEN_COUNT_KEYS:
             return open_fds
         if key == "glusterfs.inodelk-count":
@@ -148,7 +150,7 @@ class Leaf(Translator):
 
 
 def is_pattern(key: str) -> bool:
-    """Does a key of xdata ask for all attributes whose names match it?"""
+    """Return whether an xdata key is a glob pattern, which requests all matching xattrs."""
     return any(sign in key for sign in "*?[")
 
 
@@ -157,8 +159,10 @@ def matching(xattrs: Mapping[str, bytes], pattern: str) -> dict[str, bytes]:
 
 
 def check_trust(call: Call, gfid: Gfid, values: Mapping[str, bytes]) -> None:
-    """May this setxattr of `SUSPECT_KEY` tell the brick that it is no longer suspect? EPERM only the system's own calls
-    may; EINVAL not the root, or another value than `0`."""
+    """Validate a setxattr of `SUSPECT_KEY`, which clears the brick's suspect flag.
+
+    Raises EPERM unless the call is internal, and EINVAL unless it sets only that key, to `0`, on the root.
+    """
     if call.pid >= 0 or call.uid:
         raise fail(errno.EPERM, SUSPECT_KEY)
     if gfid != ROOT_GFID or dict(values) != {SUSPECT_KEY: b"0"}:

@@ -1,5 +1,4 @@
-"""The locks of one object, held and waited for, and the rules by which they exclude each other. It knows no calls and
-no errors: `lock_table` does."""
+"""The held and waiting locks of one object, and their conflict rules. `LockTable` deals with calls and errors."""
 
 from __future__ import annotations
 
@@ -13,15 +12,15 @@ from volgraph.graph import Gfid, LockType, ReplyFuture
 from volgraph.graph.lazy_attrs import define
 
 END = 1 << 64
-"""The end of a lock that covers all bytes from its start, as one with length 0 does."""
+"""The end of a lock that extends to infinity, as one with length 0 does."""
 
 
 @define(eq=False)
 class Lock:
-    """One lock, or a request that waits for one (`answer` is set).
+    """A lock, or a waiting request for one (`answer` is set).
 
-    It covers the bytes from `start` up to `end`, or one `name` of a directory (None: all names). Each kind of lock uses
-    one of the two. The other one then covers everything, so that one rule serves all kinds.
+    It covers either the bytes from `start` up to `end`, or one `name` in a directory (None: all names). Each kind of
+    lock uses one of the two and leaves the other covering everything, so a single overlap rule serves all kinds.
     """
 
     domain: str
@@ -36,7 +35,7 @@ class Lock:
     reply: Any = None
     """The value for `answer` once the lock is granted."""
     told_at: float = -math.inf
-    """When its holder was last told that another client wants it."""
+    """The time of the last contention notice to its holder."""
 
     @property
     def type(self) -> LockType:
@@ -54,11 +53,11 @@ class Lock:
         return self.owner == other.owner and self.client == other.client
 
     def excludes(self, other: Lock) -> bool:
-        """Is it impossible to hold both at once? Locks of one owner never exclude each other."""
+        """Return whether the two locks conflict. Locks of the same owner never do."""
         return (self.exclusive or other.exclusive) and self.overlaps(other) and not self.owned_like(other)
 
     def covers_like(self, other: Lock) -> bool:
-        """Does the same owner lock exactly the same range or name?"""
+        """Return whether both locks have the same owner and domain, and exactly the same range or name."""
         return (
             self.start == other.start
             and self.end == other.end
@@ -69,7 +68,7 @@ class Lock:
 
 
 class Tally:
-    """The number of locks that are held, and for each client the number that it holds or waits for."""
+    """The total number of held locks, and each client's number of held and waiting locks."""
 
     __slots__ = ("by_client", "held")
 
@@ -78,7 +77,7 @@ class Tally:
         self.by_client: dict[str, int] = {}
 
     def count(self, client: str, held: int, waiting: int = 0) -> None:
-        """Add to the numbers of a client; negative numbers subtract."""
+        """Add to a client's counts. Negative values subtract."""
         self.held += held
         now = self.by_client.get(client, 0) + held + waiting
         if now:
@@ -88,9 +87,9 @@ class Tally:
 
 
 class Queue:
-    """Locks that stack, for inodelk and entrylk: an owner that locks twice must unlock twice.
+    """The inodelk or entrylk locks of one object. They stack: an owner that locks twice must unlock twice.
 
-    `home` is the dictionary that keeps this queue and others of its kind, by the `gfid` of their objects.
+    `home` is the dictionary that holds all queues of this kind, by `gfid`.
     """
 
     __slots__ = ("gfid", "held", "home", "tally", "waiting")
@@ -110,9 +109,10 @@ class Queue:
         return [other for other in self.held if other.excludes(lock)]
 
     def in_the_way(self, lock: Lock, ahead: Sequence[Lock]) -> Iterator[Lock]:
-        """The locks that `lock` must wait for: those that are held, and requests `ahead` of it that it excludes.
+        """Yield the locks that `lock` must wait for: conflicting held locks, and conflicting requests in `ahead`.
 
-        An owner that already holds a lock here need not wait for requests: they may be waiting for that very owner.
+        An owner that already holds a lock in this domain does not wait for requests, because they may be waiting for
+        that owner.
         """
         for other in self.held:
             if other.excludes(lock):
@@ -123,7 +123,7 @@ class Queue:
                     yield other
 
     def ahead_of(self, lock: Lock) -> list[Lock]:
-        """The requests that wait before `lock`. All of them, if it is not in the queue."""
+        """Return the requests queued before `lock`, or all requests if it is not queued."""
         for at, other in enumerate(self.waiting):
             if other is lock:
                 return self.waiting[:at]
@@ -142,15 +142,15 @@ class Queue:
         self.tally.count(lock.client, 0, 1)
 
     def withdraw(self, lock: Lock) -> None:
-        """Take a request out of the queue."""
+        """Remove a request from the queue."""
         self.waiting.remove(lock)
         self.tally.count(lock.client, 0, -1)
 
     def settle(self) -> list[Lock]:
-        """Grant all requests that can be granted now, the oldest first. Returns the new locks.
+        """Grant every request that can be granted now, oldest first, and return the granted locks.
 
-        This repeats until nothing changes. Once an owner is granted a lock, an older request of the same owner need no
-        longer wait for other requests.
+        This repeats until nothing changes, because once an owner holds a lock, its older requests no longer wait for
+        other requests.
         """
         granted: list[Lock] = []
         while self.waiting:
@@ -169,7 +169,7 @@ class Queue:
         return granted
 
     def drop_client(self, client: str) -> list[Lock]:
-        """Drop all locks and requests of a client. Returns the requests."""
+        """Drop all locks and requests of a client, and return the requests."""
         held = [lock for lock in self.held if lock.client != client]
         gone = [lock for lock in self.waiting if lock.client == client]
         if gone:
@@ -180,7 +180,10 @@ class Queue:
 
 
 class Ranges(Queue):
-    """fcntl locks. An owner has at most one lock on a byte, so a new lock replaces, splits and joins its old ones."""
+    """The fcntl locks of one object.
+
+    An owner has at most one lock on each byte, so a new lock replaces, splits or merges with its existing ones.
+    """
 
     __slots__ = ()
 
@@ -206,7 +209,7 @@ class Ranges(Queue):
         self.held = kept
 
     def splits(self, lock: Lock) -> bool:
-        """Would `carve` split a lock in two, so that there is one more?"""
+        """Return whether `carve` would split a lock in two, which increases the number of locks."""
         return any(other.start < lock.start and lock.end < other.end and other.owned_like(lock) for other in self.held)
 
     @staticmethod

@@ -1,20 +1,21 @@
-"""The lock table of a brick: inodelk, entrylk and fcntl locks, held and waited for. Both bricks use it.
+"""The lock table of both bricks: held and waiting inodelk, entrylk and fcntl locks.
 
-**Owners.** The owner of a lock is the client's connection together with the lk owner of the call. An lk owner that is
-empty or all zeros is refused (EINVAL): two tasks that both forgot to give one would hold the same lock.
+**Owners.** A lock's owner is the client's connection together with the call's lk owner. An empty or all-zero lk owner
+is rejected with EINVAL, because two tasks that both omitted it would share one lock.
 
-**Waiting.** A blocking request that cannot be granted yet is answered by a `ReplyFuture`. Requests are granted in the
-order of their arrival: a newer one does not overtake an older one that waits for the same range or name.
+**Waiting.** A blocking request that cannot be granted yet returns a `ReplyFuture`. Requests are granted in arrival
+order: a newer one does not overtake an older one that waits for the same range or name.
 
-**Giving up.** A caller that is cancelled while it waits must withdraw its request. It does so with an ordinary unlock.
-If the owner holds no such lock, the unlock withdraws its request for exactly the same range or name, which is then
-answered with ECANCELED. An unlock passes through every layer and over the wire; a cancelled `ReplyFuture` would not. An
-owner may hold a lock there and also wait for another one. With `WITHDRAW_KEY` in its xdata, the unlock then withdraws
-the request and leaves the lock. `disconnect` withdraws the requests of a client that is gone.
+**Cancellation.** A caller that is cancelled while waiting must withdraw its request, by sending an ordinary unlock. If
+the owner holds no such lock, the unlock withdraws its request for exactly the same range or name, and that request
+fails with ECANCELED. An unlock is used because it passes through every layer and over the wire, which the cancellation
+of a `ReplyFuture` would not. An owner may both hold a lock there and wait for another; with `WITHDRAW_KEY` in its
+xdata, the unlock then withdraws the request and keeps the lock. `disconnect` withdraws the requests of a disconnected
+client.
 
-**Notices.** The holder of an inodelk or entrylk is told that another client wants its lock when a request has to wait,
-and when it is granted a lock that others still wait for. It is told at most once in `notice_delay` seconds for each
-lock.
+**Contention notices.** The holder of an inodelk or entrylk is notified when another client's request has to wait for
+it, and when it is granted a lock that others are still waiting for. Each lock causes at most one notice per
+`notice_delay` seconds.
 """
 
 from __future__ import annotations
@@ -46,14 +47,16 @@ from .lock_requests import byte_range, check_owner, first
 LOCKS_MAX = 65536
 WAITING_MAX = 16384
 CLIENT_MAX = 16384
-"""The most locks and requests of one client, so that it cannot use up the table for all."""
+"""The maximum number of locks and requests per client, so that one client cannot exhaust the table."""
 
 WITHDRAW_KEY = "volgraph.withdraw"
 """In the xdata of an unlock: withdraw a request rather than release a lock."""
 
 OnContention = Callable[[Gfid, str, bytes | None, str], None]
-"""Called with (gfid, domain, name, client that holds) when another client wants the lock. `name` is None for an
-inodelk, b"" for an entrylk on the whole directory."""
+"""Called with (gfid, domain, name, holding client) when another client wants a lock.
+
+`name` is None for an inodelk, and b"" for an entrylk on the whole directory.
+"""
 
 GET, SET, WAIT = LockCommand
 READ, WRITE, UNLOCK = LockType
@@ -90,8 +93,10 @@ class LockTable:
     def inodelk(
         self, call: Call, domain: str, gfid: Gfid, command: LockCommand | int, flock: Flock
     ) -> ReadyReply[Acknowledged] | ReplyFuture[Acknowledged]:
-        """Lock a byte range in a domain. Locks of one owner stack. EAGAIN another owner holds it (SET); EINVAL;
-        ENOLCK."""
+        """Lock or unlock a byte range in a domain. Locks of the same owner stack.
+
+        Raises EAGAIN if a SET conflicts with another owner, EINVAL, or ENOLCK.
+        """
         start, end = byte_range(flock)
         kind = flock.type
         if command not in (SET, WAIT) or kind not in (READ, WRITE, UNLOCK):
@@ -110,8 +115,10 @@ class LockTable:
         command: EntryLockCommand | int,
         type: LockType | int,
     ) -> ReadyReply[Acknowledged] | ReplyFuture[Acknowledged]:
-        """Lock a name of a directory, or all names (None, or empty). EAGAIN another owner holds it (TRY); EINVAL;
-        ENOLCK."""
+        """Lock or unlock one name in a directory, or all names if `name` is None or empty.
+
+        Raises EAGAIN if a TRY conflicts with another owner, EINVAL, or ENOLCK.
+        """
         if command not in (ENTRY_LOCK, ENTRY_UNLOCK, ENTRY_TRY) or type not in (READ, WRITE):
             raise fail(errno.EINVAL, f"entrylk command {command}, type {type}")
         lock = Lock(domain, call.client, call.lk_owner, type == WRITE, 0, END, name or None, call.pid)
@@ -122,8 +129,11 @@ class LockTable:
     def lk(
         self, call: Call, gfid: Gfid, command: LockCommand | int, flock: Flock
     ) -> ReadyReply[Locked] | ReplyFuture[Locked]:
-        """Lock a byte range for an application, as fcntl(2) does: ranges split and join, and GET answers the lock that
-        is in the way. EAGAIN another owner holds it (SET); EDEADLK the request would wait for ever; EINVAL; ENOLCK."""
+        """Handle an application's byte-range lock like fcntl(2): ranges split and merge, and GET returns a conflict.
+
+        Raises EAGAIN if a SET conflicts with another owner's lock, EDEADLK if waiting would deadlock, EINVAL, or
+        ENOLCK.
+        """
         start, end = byte_range(flock)
         kind = flock.type
         if command not in (GET, SET, WAIT) or kind not in (READ, WRITE, UNLOCK):
@@ -136,8 +146,7 @@ class LockTable:
             self._unlock_range(call, queue, lock)
             return ReadyReply(Locked(flock))
         check_owner(lock)
-        # As in fcntl(2), only a lock that is held makes SET fail. A request that may wait also waits for older
-        # requests.
+        # As in fcntl(2), only a held lock makes SET fail. A blocking request also queues behind older requests.
         in_the_way = queue.in_the_way(lock, queue.waiting if command == WAIT else ())
         if next(in_the_way, None) is None:
             self._check_room(lock)
@@ -153,10 +162,10 @@ class LockTable:
         self._wait(queue, lock, answer, Locked(flock))
         return answer
 
-    # --- for a healer in this process, which locks thousands of files ------------------------------------------------
+    # --- fast path for an in-process healer, which locks thousands of files ------------------------------------------
 
     def hold_free(self, gfid: Gfid, lock: Lock) -> None:
-        """As `inodelk`, for an object that has no such lock in any domain. EAGAIN it has one; ENOLCK."""
+        """Take an inodelk on an object that has none in any domain. Raises EAGAIN if it has one, or ENOLCK."""
         if gfid in self._inodes:
             raise fail(errno.EAGAIN, gfid)
         self._check_room(lock)
@@ -164,7 +173,7 @@ class LockTable:
         queue.hold(lock)
 
     def let_go(self, gfid: Gfid, lock: Lock) -> None:
-        """Undo `hold_free`. The lock may be gone already: a brick that was down has forgotten it."""
+        """Undo `hold_free`. The lock may already be gone, because a brick drops its locks when it goes down."""
         queue = self._inodes.get(gfid)
         if queue is not None and lock in queue.held:
             queue.let_go(queue.held.index(lock))
@@ -173,15 +182,14 @@ class LockTable:
     # --- releases without an unlock ----------------------------------------------------------------------------------
 
     def release_owner(self, call: Call, gfid: Gfid) -> None:
-        """The caller closed the file (flush): release its fcntl locks on the object."""
+        """Release the caller's fcntl locks on the object, because it has closed the file (flush)."""
         queue = self._files.get(gfid)
         if queue is not None:
             queue.carve(Lock("", call.client, call.lk_owner, False))
             self._settle(queue)
 
     def abandon(self, client: str, owner: bytes, gfid: Gfid) -> None:
-        """An fd is gone through which an owner took fcntl locks: release them, and answer its requests with
-        ECANCELED."""
+        """Release an owner's fcntl locks and fail its requests with ECANCELED, because their fd is gone."""
         queue = self._files.get(gfid)
         if queue is None:
             return
@@ -195,10 +203,10 @@ class LockTable:
             _reject(lock, fail(errno.ECANCELED, gfid))
 
     def disconnect(self, client: str) -> None:
-        """A client is gone: release its locks, and answer its requests with ENOTCONN."""
+        """Release the locks of a disconnected client, and fail its requests with ENOTCONN."""
         if client not in self._tally.by_client:
             return
-        for queue in list(self._queues()):  # an index by client would save this walk, but slow down every lock
+        for queue in list(self._queues()):  # an index by client would avoid this scan, but slow down every lock
             if any(lock.client == client for lock in _all(queue)):
                 gone = queue.drop_client(client)
                 for lock in gone:
@@ -208,67 +216,66 @@ class LockTable:
                     _reject(lock, fail(errno.ENOTCONN, client))
 
     def close(self) -> None:
-        """The brick goes down: drop everything, and answer the requests with ENOTCONN."""
+        """Drop all locks and fail all requests with ENOTCONN, because the brick is going down."""
         waiting = list(self._waiting)
         self._inodes, self._entries, self._files, self._waiting = {}, {}, {}, {}
         self._tally = Tally()
         for lock in waiting:
             _reject(lock, fail(errno.ENOTCONN, "the brick went down"))
 
-    # --- questions ---------------------------------------------------------------------------------------------------
+    # --- queries -----------------------------------------------------------------------------------------------------
 
     def inodelk_count(self, gfid: Gfid, domain: str | None = None) -> int:
-        """Inode locks that are held or waited for. A client that keeps its lock for later learns here whether another
-        one wants it."""
+        """Return the number of held and waiting inodelks. A client with an eager lock detects contention this way."""
         queue = self._inodes.get(gfid)
         if queue is None:
             return 0
         return sum(1 for lock in _all(queue) if domain is None or lock.domain == domain)
 
     def entrylk_count(self, gfid: Gfid, name: bytes | None = None) -> int:
-        """Entry locks that are held or waited for in a directory. With a name, only those that cover it."""
+        """Return the number of held and waiting entrylks in a directory, or of those that cover `name`."""
         queue = self._entries.get(gfid)
         if queue is None:
             return 0
         return sum(1 for lock in _all(queue) if name is None or lock.name is None or lock.name == name)
 
     def lk_count(self, gfid: Gfid) -> int:
-        """fcntl locks that are held or waited for."""
+        """Return the number of held and waiting fcntl locks."""
         queue = self._files.get(gfid)
         return 0 if queue is None else len(queue.held) + len(queue.waiting)
 
     def lk_held(self, client: str, owner: bytes, gfid: Gfid) -> bool:
-        """Does this owner hold an fcntl lock of the object?"""
+        """Return whether this owner holds an fcntl lock on the object."""
         queue = self._files.get(gfid)
         return queue is not None and any(lock.client == client and lock.owner == owner for lock in queue.held)
 
     def has_inodelk(self, gfid: Gfid) -> bool:
-        """Is one held on the object, or waited for, in any domain?"""
+        """Return whether the object has a held or waiting inodelk in any domain."""
         return gfid in self._inodes
 
     def holders(self, gfid: Gfid) -> list[Lock]:
-        """Every lock held on an object, of all three kinds."""
+        """Return all locks of all three kinds that are held on an object."""
         return [lock for queue in self._queues() if queue.gfid == gfid for lock in queue.held]
 
     def conflicting(self) -> list[tuple[Lock, Lock]]:
-        """Pairs of locks that are both held although they exclude each other. If there is one, the table has a bug."""
+        """Return the pairs of held locks that conflict. Any such pair indicates a bug in the table."""
         pairs: list[tuple[Lock, Lock]] = []
         for queue in self._queues():
             pairs += [(a, b) for at, a in enumerate(queue.held) for b in queue.held[at + 1 :] if a.excludes(b)]
         return pairs
 
     def of_clients(self) -> dict[str, int]:
-        """For each client the number of locks that it holds or waits for."""
+        """Return the number of held and waiting locks of each client."""
         return dict(self._tally.by_client)
 
     @property
     def held(self) -> int:
-        """The number of locks that are held in the whole table."""
+        """The total number of held locks."""
         return self._tally.held
 
     @property
     def waiting(self) -> int:
-        """The number of requests that wait in the whole table."""
+        """The total number of waiting requests."""
         return len(self._waiting)
 
     # --- inodelk and entrylk -----------------------------------------------------------------------------------------
@@ -296,7 +303,7 @@ class LockTable:
         return answer
 
     def _unlock(self, call: Call, home: dict[Gfid, Queue], gfid: Gfid, lock: Lock) -> ReadyReply[Acknowledged]:
-        """Release the newest lock like this one. If there is none, withdraw the newest request like it."""
+        """Release the newest matching lock. If there is none, withdraw the newest matching request."""
         queue = home.get(gfid)
         if queue is None:
             raise fail(errno.EINVAL, gfid)
@@ -313,13 +320,13 @@ class LockTable:
         return ReadyReply(Acknowledged())
 
     def _tell_new_holders(self, queue: Queue, locks: list[Lock]) -> None:
-        """`locks` were granted. Other clients may be waiting for them already."""
+        """Notify the holders of newly granted `locks` that other requests are already waiting for."""
         if queue.home is not self._files:
             wanted = [lock for lock in locks if any(other.excludes(lock) for other in queue.waiting)]
             self._tell(queue, [lock for lock in wanted if lock in queue.held])
 
     def _tell(self, queue: Queue, holders: list[Lock]) -> None:
-        """Tell the holders of these locks that another client waits for them."""
+        """Send a contention notice for each of these locks, at most once per `notice_delay`."""
         if self.on_contention is None:
             return
         now, names = self._now(), queue.home is self._entries
@@ -345,7 +352,7 @@ class LockTable:
             self._withdraw(queue, lock)
 
     def _would_deadlock(self, queue: Queue, lock: Lock) -> bool:
-        """Would `lock` wait, directly or through other requests, for its own owner?"""
+        """Return whether `lock` would wait for its own owner, directly or through other requests."""
         waits: dict[tuple[str, bytes], list[tuple[Queue, Lock]]] = {}
         for other, place in self._waiting.items():
             if place.home is self._files:
@@ -369,7 +376,7 @@ class LockTable:
         return chain(self._inodes.values(), self._entries.values(), self._files.values())
 
     def _check_room(self, lock: Lock) -> None:
-        """ENOLCK."""
+        """Raise ENOLCK if the table or the lock's client has reached its limit."""
         held, of_client = self._tally.held, self._tally.by_client.get(lock.client, 0)
         if held >= self._locks_max or of_client >= self._client_max:
             raise fail(errno.ENOLCK, f"{held} locks are held, {of_client} by this client")
@@ -382,7 +389,7 @@ class LockTable:
         self._waiting[lock] = queue
 
     def _withdraw(self, queue: Queue, lock: Lock) -> bool:
-        """Withdraw the newest request like `lock`. False if there is none."""
+        """Withdraw the newest request that matches `lock`. Return False if there is none."""
         found = next((each for each in reversed(queue.waiting) if each.covers_like(lock)), None)
         if found is None:
             return False
@@ -396,9 +403,9 @@ class LockTable:
         del self._waiting[lock]
 
     def _settle(self, queue: Queue) -> None:
-        """After a change of a queue: grant the requests that can be granted now, and drop the queue if it is empty.
+        """After a change to a queue, grant the requests that can now proceed, and drop the queue if it is empty.
 
-        Answers come last. A caller that is answered may call again at once, and must find the table in order.
+        Replies are sent last, because a caller may re-enter immediately and must find the table consistent.
         """
         granted = queue.settle() if queue.waiting else []
         if queue.empty:

@@ -1,7 +1,8 @@
-"""The record of changes that other copies missed: the rules by which a brick keeps it. graph/missed.py says why.
+"""The change journal: the rules by which a brick records the changes that other replicas missed.
 
-Each name of a directory has one part for each copy that missed a change of it: the object that stood there before the
-first missed change. The contents of a file have such parts too, under the empty name.
+`volgraph.graph.missed` explains its purpose. Each directory entry has one part for each replica that missed a change to
+it. A part holds the pre-image: the object that was at that name before the first missed change. A file's contents are
+journaled in the same way, under the empty name.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ from .heal_index import XATTROP, counts, index_of, marked
 from .name_rules import check_name
 
 Parts: TypeAlias = Mapping[str, Stood]
-"""The parts of one name, by copy."""
+"""The pre-images of one name, by replica tag."""
 
 NO_ROOM = frozenset(
     (
@@ -53,44 +54,44 @@ NO_ROOM = frozenset(
         *(errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS),  # a file system without symlinks
     )
 )
-"""After these errors an entry is left out of the record. The change that it is about is counted all the same."""
+"""Errors after which an entry is omitted from the journal. The counters for its change are still updated."""
 
 FORGOTTEN_AT_ONCE = 2000
-"""Names that one call forgets. A disk takes some 100 µs for each."""
+"""The maximum number of names that one call deletes. Each takes about 100 µs on a disk."""
 
 FILES_FORGOTTEN_AT_ONCE = 200
 GONE_MAX = 1000
-"""Removed objects that are remembered until the caller says which copies have missed the removal."""
+"""The number of removed objects that are remembered until the caller reports which replicas missed the removal."""
 NAMED_MAX = 20_000
-"""Files that are remembered because a copy has them under an old name."""
+"""The maximum number of files that are tracked because a replica has them under an old name."""
 
 
 class MissedRecord(ABC):
-    """The record of one brick, by object. Subclasses store it."""
+    """The change journal of one brick, by object. Subclasses provide the storage."""
 
     _listing: tuple[Gfid, list[bytes]] | None = None
-    """The object that was read last, and its names in their order: a long record is read in many pages."""
+    """The object that was read last and its sorted names, cached because a long journal is read in many pages."""
 
     _named: dict[Gfid, set[str]] | None = None
-    """By file, the copies of which an entry for a name says that they have it there. None: not read yet."""
+    """For each file, the replicas that the journal shows to have it under an old name. None until first loaded."""
 
     @cached_property
     def _gone(self) -> OrderedDict[Gfid, None]:
-        """The objects that were removed last. A plain dict finds its first key only behind all that were deleted."""
+        """Recently removed objects. A plain dict would scan past all deleted slots to find its first key."""
         return OrderedDict()
 
     # --- storage ------------------------------------------------------------------------------------------------------
 
     @abstractmethod
     def files(self) -> list[Gfid]:
-        """The files whose earlier contents are on record."""
+        """Return the files that have a journaled pre-image of their contents."""
 
     @abstractmethod
     def directories(self) -> list[Gfid]:
-        """The directories of which names are on record."""
+        """Return the directories that have journaled entries."""
 
     def _has_any(self, gfid: Gfid) -> bool:
-        """False if it is known at once that nothing is on record of this object."""
+        """Return False if it is known without I/O that the object has no entries."""
         return True
 
     @abstractmethod
@@ -101,7 +102,7 @@ class MissedRecord(ABC):
 
     @abstractmethod
     def _keep(self, gfid: Gfid, name: bytes, parts: Parts) -> None:
-        """Replace the parts of a name. After an error of `NO_ROOM` the old parts are still there."""
+        """Replace the parts of a name. After an error in `NO_ROOM`, the old parts must be intact."""
 
     @abstractmethod
     def _drop(self, gfid: Gfid, name: bytes) -> None:
@@ -120,11 +121,13 @@ class MissedRecord(ABC):
         wanted: Mapping[str, bytes],
         blaming: Collection[Gfid],
     ) -> None:
-        """Called before an xattrop changes counters from `stored` to `wanted`. `blaming` are the objects that blame a
-        copy now. The entries that the call brings are recorded first, so that a crash in between leaves no blame
-        without its entries."""
+        """Update the journal before an xattrop changes counters from `stored` to `wanted`.
+
+        `blaming` holds the objects that currently blame a replica. The call's entries are journaled before the counters
+        change, so a crash in between cannot leave blame without its entries.
+        """
         if XATTROP in map(index_of, wanted):
-            if not blaming:  # every copy was healed
+            if not blaming:  # every replica has been healed
                 self._named = {}
                 for file in self.files()[:FILES_FORGOTTEN_AT_ONCE]:
                     self._drop(file, b"")
@@ -134,23 +137,28 @@ class MissedRecord(ABC):
                 self.add(owner, [entry])
 
     def answer(self, call: Call) -> bytes:
-        """The answer to getxattr of the root: one page of the record. The call's xdata names the object. EINVAL."""
+        """Handle a getxattr of the root: return one journal page of the object named in xdata. May raise EINVAL."""
         gfid, after = object_of(call.asked(MISSED_KEY))
         if not isinstance(name := call.asked(ONE_NAME_KEY), bytes):
             return self.page(gfid, after)
-        check_name(NULL_GFID, name)  # it becomes a part of a path, and a peer may send any bytes
+        check_name(NULL_GFID, name)  # the name becomes a path component, and a peer may send any bytes
         return pack(Missed(name, copy, stood) for copy, stood in sorted(self._parts(gfid, name).items()))
 
     def forget_asked(self, call: Call) -> None:
-        """removexattr of the root: forget the entries that the call's xdata names. EINVAL; EAGAIN some are left: call
-        again. The number for one call is limited, as other callers wait for it."""
+        """Handle a removexattr of the root: delete the entries named in xdata.
+
+        The work per call for one replica is limited, because it blocks other callers. Raises EAGAIN if entries remain
+        and the call must be repeated, or EINVAL for a malformed request.
+        """
         gfid, copy = object_of(call.asked(MISSED_KEY))
         if not self.forget(gfid, copy.removeprefix(PART).decode("ascii", "replace"), FORGOTTEN_AT_ONCE):
             raise fail(errno.EAGAIN, gfid.text)
 
     def stood(self, gone: Iatt | None, moved: Iatt | None = None) -> Xdata:
-        """The answer to a caller that removes, replaces or moves objects. It names each object, and says what its
-        contents were before a copy missed a change of them."""
+        """Return the reply xdata for a call that removes, replaces or renames objects.
+
+        It identifies each object, and includes any journaled pre-images of its contents.
+        """
         if not (gone and self._parts(gone.gfid, b"")) and not (moved and self._parts(moved.gfid, b"")):
             return Standing(gone, moved)
         told = b""
@@ -164,8 +172,11 @@ class MissedRecord(ABC):
     # --- writing ------------------------------------------------------------------------------------------------------
 
     def add(self, gfid: Gfid, missed: Iterable[Missed]) -> None:
-        """Record entries. The first entry for a name and a copy stays. A later one replaces it only if the first said
-        that nothing stood there, or if the later one says that the copy now holds our own work there."""
+        """Add entries to the journal.
+
+        The first entry for a name and a replica wins. A later one replaces it only if the first says that the name did
+        not exist, or if the later one says that the replica now holds contents written by the volume itself.
+        """
         for entry in missed:
             if not _is_sound(entry):
                 continue
@@ -181,17 +192,22 @@ class MissedRecord(ABC):
                     self._replace(gfid, entry.name, parts, {**parts, entry.copy: entry.stood})
 
     def _keep_last_state(self, removed: Missed) -> None:
-        """A copy has missed an earlier change of this name, and now the removal of an object from it. What it has there
-        is not known: it may have taken changes in between. It may have the object here or elsewhere. So what that was
-        at last is recorded with the object itself."""
+        """Journal the final state of a removed object under the object itself.
+
+        The replica missed an earlier change to this name, and has now missed the removal of an object from it. What it
+        has at the name is unknown, because it may have applied changes in between, and it may have the object under
+        this name or another.
+        """
         gfid = removed.stood.gfid
         known = self._parts(gfid, b"")
         last = _either(known.get(removed.copy, removed.stood), removed.stood)
         self._replace(gfid, b"", known, {**known, removed.copy: last})
 
     def drop_leftovers(self, gfid: Gfid, stored: Mapping[str, bytes], wanted: Mapping[str, bytes]) -> None:
-        """Called before counters change from `stored` to `wanted`. When the blame of a copy begins or ends, its old
-        entries go. They are of an earlier time, and would be taken for changes that it misses from now on."""
+        """Delete a replica's old entries when its blame begins or ends, before counters go from `stored` to `wanted`.
+
+        They belong to an earlier outage, and would be mistaken for changes that the replica misses from now on.
+        """
         if not self._has_any(gfid):
             return
         copies = [
@@ -206,7 +222,10 @@ class MissedRecord(ABC):
                 self.forget(gfid, copy)
 
     def forget(self, gfid: Gfid, copy: str = EVERY_COPY, most: int | None = None) -> bool:
-        """Forget the entries of one copy, or of all. Returns False if it ended after `most` names and some are left."""
+        """Delete the entries of one replica, or of all.
+
+        For one replica, stop after `most` names and return False if entries remain.
+        """
         left, forgotten = False, 0
         for name in self._names(gfid) if copy else ():
             parts = self._parts(gfid, name)
@@ -225,16 +244,18 @@ class MissedRecord(ABC):
         return True
 
     def forget_contents(self, gfid: Gfid) -> None:
-        """As `forget`, for a file that is about to blame no copy any more."""
+        """Like `forget`, for a file whose blame of all replicas is about to be cleared."""
         self._drop(gfid, b"")
 
     def removed(self, gfid: Gfid, last: Iatt | None = None) -> None:
-        """The last name of an object was removed: forget what its contents were. The entries for names in a directory
-        stay until all copies have removed them.
+        """Delete an object's content pre-images after its last name was removed.
 
-        A copy that has missed a move of the file still has it under the old name, and may have taken changes of it
-        since. For such copies the `last` state stays on record. Otherwise they would seem edited by a person, and the
-        file would come back from there."""
+        The journaled entries of a directory remain until all replicas have removed those names.
+
+        A replica that missed a rename of the file still has it under the old name, and may have applied changes to it
+        since. For such replicas the `last` state stays journaled. Otherwise their copies would appear to be edited out
+        of band, and the file would be resurrected from them.
+        """
         if last is not None and not last.is_dir and (copies := self._under_old_name(gfid)):
             known, now = self._parts(gfid, b""), Stood.of(last)
             with _IfThereIsRoom():
@@ -247,11 +268,11 @@ class MissedRecord(ABC):
 
     @property
     def may_have_old_names(self) -> bool:
-        """False if no copy has a file at a name which the volume has changed."""
+        """False if no replica is known to have a file under a name that the volume has since changed."""
         return self._named is None or bool(self._named)
 
     def _under_old_name(self, gfid: Gfid) -> Collection[str]:
-        """The copies that have this file at a name which the volume has changed."""
+        """Return the replicas that have this file under a name that the volume has since changed, and untrack it."""
         if self._named is None:  # the first removal since the brick was opened
             self._named = {}
             names = ((each, name) for each in self.directories() for name in self._names(each) if name)
@@ -281,11 +302,11 @@ class MissedRecord(ABC):
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def contents(self, gfid: Gfid) -> list[Missed]:
-        """What the contents of a file were before other copies missed a change of them."""
+        """Return the pre-images of a file's contents, one for each replica that missed a change."""
         return [Missed(b"", copy, stood) for copy, stood in sorted(self._parts(gfid, b"").items())]
 
     def page(self, gfid: Gfid, after: bytes) -> bytes:
-        """The entries of the names that follow `after`, packed, as many as a page holds."""
+        """Return one packed page of the entries for the names that follow `after`."""
         if self._listing is None or self._listing[0] != gfid:
             self._listing = (gfid, sorted(self._names(gfid)))
         names = self._listing[1]
@@ -296,22 +317,22 @@ class MissedRecord(ABC):
             if len(page) >= PAGE_BYTES:
                 break
         if not page:
-            self._listing = None  # it was read to its end
+            self._listing = None  # the listing has been read to its end
         return bytes(page)
 
 
 def _either(one: Stood, other: Stood) -> Stood:
-    """As much of both as can be stored."""
+    """Merge two pre-images, keeping as much of both as can be stored."""
     return one.joined(other).each[0]
 
 
 def is_meant(call: Call, gfid: Gfid, key: str) -> bool:
-    """Does a call for this attribute mean the record? Only root and the system's own calls can see it."""
+    """Return whether an xattr call addresses the journal. Only root and internal calls can access it."""
     return key == MISSED_KEY and gfid == ROOT_GFID and permission.exempt(call) and call.asked(key) is not None
 
 
 def _is_sound(entry: Missed) -> bool:
-    """Can the entry be stored? Its name and copy become names on the disk, and a peer may send any bytes."""
+    """Return whether the entry is safe to store. Its name and tag reach the disk, and a peer may send any bytes."""
     try:
         if entry.name:
             check_name(NULL_GFID, entry.name)
@@ -321,7 +342,7 @@ def _is_sound(entry: Missed) -> bool:
 
 
 class _IfThereIsRoom:
-    """Ignores the errors of `NO_ROOM`."""
+    """A context that suppresses the errors in `NO_ROOM`."""
 
     def __enter__(self) -> None:
         pass

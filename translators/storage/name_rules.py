@@ -1,4 +1,4 @@
-"""Rules for names: those in directories, those of extended attributes, and what a call must bring to make an object."""
+"""Validation of entry names, xattr names, and the xdata of calls that create objects."""
 
 from __future__ import annotations
 
@@ -15,18 +15,21 @@ from .ranges import check_attributes
 
 NAME_BYTES_MAX = 255
 RESERVED_IN_ROOT = b".glusterfs"
-"""The brick's own directory. Every fop refuses it, and listings hide it."""
+"""The brick's internal directory. Every fop rejects it, and listings hide it."""
 
 _SLASH = ord("/")
-"""As a number it is found in a third of the time."""
+"""Searching bytes for an int takes a third of the time of searching for `b"/"`."""
 
 XATTR_NAMESPACES = ("trusted.", "user.", "security.", "system.")
 VOLUME_ID_KEY = "trusted.glusterfs.volume-id"
 ASKS_FOR_TIMES = "set-ctime-mdata"
-"""With this key GlusterFS's clients ask a brick to begin `trusted.glusterfs.mdata`. An error would fill their logs."""
+"""The key by which GlusterFS clients ask a brick to create `trusted.glusterfs.mdata`. Errors would flood their logs."""
 PARENT_KEY = "glusterfs.preop.parent.key"
-"""A client of a distributed volume names an xattr of the directory here, and sends its value along. GlusterFS's bricks
-refuse the new name if the directory has another value by now, as only GlusterFS changes that of old directories."""
+"""The xdata key in which a client of a distributed volume names an xattr of the parent, whose value it also sends.
+
+GlusterFS bricks reject the new entry if the directory's value differs by then. Only GlusterFS changes that xattr on
+existing directories.
+"""
 PADDING_KEY = "trusted.volgraph.pad"
 """Set for the duration of one fop, to find out whether an object has xattr space left."""
 BOOKKEEPING = frozenset(("trusted.gfid", VOLUME_ID_KEY, "trusted.glusterfs.mdata", ASKS_FOR_TIMES, PADDING_KEY))
@@ -35,7 +38,7 @@ XATTR_VALUE_BYTES_MAX = 65536
 
 
 def check_name(parent: Gfid, name: bytes) -> None:
-    """Can this be one name in a directory? EPERM a slash, or a reserved name; EINVAL; ENAMETOOLONG."""
+    """Validate one path component. Raises EPERM for a slash or a reserved name, EINVAL, or ENAMETOOLONG."""
     if _SLASH in name:
         raise fail(errno.EPERM, name)
     if name in (b"", b".", b"..") or 0 in name:
@@ -47,7 +50,7 @@ def check_name(parent: Gfid, name: bytes) -> None:
 
 
 def requested_gfid(call: Call) -> Gfid:
-    """The gfid for a new object. The call must bring it, as a brick never invents one. EINVAL."""
+    """Return the gfid for a new object. A brick never generates one, so this raises EINVAL if the call lacks it."""
     asked = call.asked("gfid-req")
     if not isinstance(asked, bytes) or len(asked) != 16 or asked in (NULL_GFID, ROOT_GFID):
         raise fail(errno.EINVAL, f"gfid-req: {asked!r}")
@@ -55,8 +58,10 @@ def requested_gfid(call: Call) -> Gfid:
 
 
 def requested_file(call: Call) -> WholeFile | None:
-    """The contents and the owner of a new file, if the call brings them. EINVAL; EPERM: only root may give a file to
-    others."""
+    """Return the inline contents and owner of a new file, or None if the call has none.
+
+    Raises EINVAL for invalid values, and EPERM if a caller other than root sets the owner or group.
+    """
     file = WholeFile.of(call)
     if file is not None:
         check_attributes(file.attributes)
@@ -66,16 +71,19 @@ def requested_file(call: Call) -> WholeFile | None:
 
 
 def is_made_by_heal(call: Call) -> bool:
-    """Does a heal make this file? Only a heal brings marks of afr along.
+    """Return whether a heal is creating this file. Only a heal sends afr xattrs with the request.
 
-    The brick may still hold a removed file of the same gfid that a program has open. It then moves these fds to the new
-    file. Otherwise the program would read old bytes, and its writes would not reach the new file."""
+    The brick may still hold an unlinked file with the same gfid that a client has open. It then moves those fds to the
+    new file. Otherwise the client would read stale data, and its writes would not reach the new file.
+    """
     return any(key.startswith(AFR_PREFIX) for key in call.xdata or ())
 
 
 def requested_xattrs(call: Call) -> dict[str, bytes]:
-    """The xattrs that a new object has from the start. A text is kept as in C, with a NUL. EINVAL any other value that
-    is not bytes; and the errors of `check_xattrs`."""
+    """Return the initial xattrs of a new object. A `str` value is stored NUL-terminated, as in C.
+
+    Raises EINVAL for any other value that is not bytes, and the errors of `check_xattrs`.
+    """
     wanted: dict[str, bytes] = {}
     xdata = call.xdata or {}
     for key, value in xdata.items():
@@ -90,7 +98,7 @@ def requested_xattrs(call: Call) -> dict[str, bytes]:
 
 @lru_cache(maxsize=1024)
 def _names_xattr(key: str) -> bool:
-    """Does this key of a call's xdata ask for an xattr? The errors of `check_xattrs`."""
+    """Return whether an xdata key is an xattr to set. Raises the errors of `check_xattrs`."""
     if not key.startswith(XATTR_NAMESPACES) or is_bookkeeping(key):
         return False
     check_xattrs({key: b""})
@@ -104,19 +112,19 @@ def _as_bytes(key: str, value: object) -> bytes:
 
 
 def unknown_path(gfid: Gfid) -> bytes:
-    """What GlusterFS prints in place of a path that it does not know."""
+    """Return the placeholder that GlusterFS prints for an unknown path."""
     return f"<gfid:{gfid.text}>".encode()
 
 
 @lru_cache(maxsize=1024)
 def is_bookkeeping(key: str) -> bool:
-    """Is this an xattr of the brick's own, such as an object's gfid? No list shows them, and no caller sets them."""
+    """Return whether an xattr, such as the gfid, is internal to the brick. Callers cannot list or set these."""
     return key in BOOKKEEPING or key.startswith(("trusted.gfid2path.", "trusted.pgfid."))
 
 
 @lru_cache(maxsize=1024)
 def check_counter_name(key: str) -> None:
-    """The name of a value that xattrop changes. EPERM the brick's own; ERANGE EINVAL as for any name."""
+    """Validate an xattrop key. Raises EPERM for an internal xattr, and the errors of `check_xattr_name`."""
     if is_bookkeeping(key):
         raise fail(errno.EPERM, key)
     check_xattr_name(key)
@@ -124,7 +132,11 @@ def check_counter_name(key: str) -> None:
 
 @lru_cache(maxsize=1024)
 def check_xattr_name(key: str) -> None:
-    """As Linux does. ERANGE empty or too long; EINVAL no system call takes the name: it has a NUL, or half a letter."""
+    """Validate an xattr name as Linux does.
+
+    Raises ERANGE if it is empty or too long, and EINVAL if no system call could take it because it contains a NUL or an
+    unencodable surrogate.
+    """
     try:
         name = key.encode("utf-8", "surrogateescape")
     except UnicodeEncodeError:
@@ -136,8 +148,11 @@ def check_xattr_name(key: str) -> None:
 
 
 def check_xattrs(values: Mapping[str, bytes]) -> None:
-    """As Linux does. E2BIG the value is too long; EOPNOTSUPP no such namespace; EINVAL a namespace without a name; and
-    the errors of `check_xattr_name`."""
+    """Validate xattrs as Linux does.
+
+    Raises E2BIG if a value is too long, EOPNOTSUPP for an unknown namespace, EINVAL for a namespace without a name, and
+    the errors of `check_xattr_name`.
+    """
     for key, value in values.items():
         check_xattr_name(key)
         if len(value) > XATTR_VALUE_BYTES_MAX:
@@ -149,12 +164,12 @@ def check_xattrs(values: Mapping[str, bytes]) -> None:
 
 
 def takes_user_xattrs(mode: int) -> bool:
-    """Linux keeps `user.` attributes on files and directories only."""
+    """Return whether this type supports `user.` xattrs. Linux allows them only on files and directories."""
     return mode_bits.S_ISREG(mode) or mode_bits.S_ISDIR(mode)
 
 
 def refuse_user_xattrs(mode: int, names: Iterable[str]) -> None:
-    """EPERM a `user.` attribute on an object that cannot have any."""
+    """Raise EPERM for a `user.` xattr on an object that cannot have one."""
     for key in names:
         if key.startswith("user.") and not takes_user_xattrs(mode):
             raise fail(errno.EPERM, key)

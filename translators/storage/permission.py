@@ -1,16 +1,16 @@
-"""The rights of a caller, as Linux judges them, for bricks that hold objects of many owners.
+"""Linux permission checks, for bricks that hold objects of many owners.
 
-Pure functions of the call and the objects. Each raises the kernel's error: EACCES the mode or the access control list
-forbids it; EPERM only the owner, or only root, may do it. A path is judged one component at a time: a lookup by name
-needs the right to search its directory, a lookup by gfid needs no right.
+These are pure functions of the call and the objects. Each raises the error that the kernel would: EACCES if the mode or
+the ACL denies access, and EPERM if only the owner or root may perform the operation. A path is checked one component at
+a time: a lookup by name needs search permission on its directory, and a lookup by gfid needs none.
 
-Root (uid 0) and the system's own calls (a pid below zero: healing, reopening) are never refused. So a fop may skip
-these checks for uid 0, to save time.
+Root (uid 0) and internal calls (a negative pid, used for healing and reopening) are never refused, so a fop may skip
+these checks for uid 0 to save time.
 
-An fd that was never opened at a brick is *anonymous* there: the brick was down when it was opened, or has restarted
-since. Each read and write through it is judged again, as the mode may have changed. The owner of the file always
-passes: it may have made the file read-only while it was open for writing, as git does, and could change the mode in any
-case. (NFS servers do the same.) Any other caller that has lost the right meanwhile is refused.
+An fd that was never opened at a brick is *anonymous* there, because the brick was down when the fd was opened or has
+restarted since. Every read and write through it is checked, because the mode may have changed. The file's owner always
+passes: it may have made the file read-only while it was open for writing, as git does, and could change the mode
+anyway. (NFS servers do the same.) Any other caller that has lost permission in the meantime is refused.
 """
 
 from __future__ import annotations
@@ -32,28 +32,30 @@ from .name_rules import takes_user_xattrs
 
 READ, WRITE, EXECUTE = 4, 2, 1
 SEARCH = EXECUTE
-"""On a directory the execute bit is the right to search."""
+"""On a directory, the execute bit grants search permission."""
 
 PRESENT_SLACK_NS = 300 * 10**9
-"""Times that are this near to the brick's clock count as the present time. "Now" reaches a brick as the time of another
-clock, so that all copies get the same."""
+"""Timestamps within this distance of the brick's clock count as the current time.
+
+"Now" reaches a brick as an explicit time from another clock, so that all replicas get the same value.
+"""
 
 _RIGHTS_TO_OPEN = {os.O_RDONLY: READ, os.O_WRONLY: WRITE, os.O_RDWR: READ | WRITE, os.O_ACCMODE: READ | WRITE}
 
 
 class Subject(Protocol):
-    """An object whose rights are checked."""
+    """An object whose permissions are checked."""
 
     @property
     def st(self) -> StatLike: ...
 
     def acl(self) -> bytes | None:
-        """Its `system.posix_acl_access`, or None. Read only if the mode does not decide."""
+        """Return its `system.posix_acl_access`, or None. Called only if the mode does not decide."""
         ...
 
 
 def exempt(call: Call) -> bool:
-    """Is this a caller that is never refused?"""
+    """Return whether the caller is never refused: root or an internal call."""
     return call.uid == 0 or call.pid < 0
 
 
@@ -62,7 +64,7 @@ def in_group(call: Call, gid: int) -> bool:
 
 
 def allows(call: Call, subject: Subject, wanted: int) -> bool:
-    """Do mode and access control list give the caller all rights that are `wanted` (READ | WRITE | EXECUTE)?"""
+    """Return whether the mode and ACL grant the caller all `wanted` permissions (READ | WRITE | EXECUTE)."""
     st = subject.st
     mode = st.st_mode
     if exempt(call):
@@ -78,7 +80,7 @@ def allows(call: Call, subject: Subject, wanted: int) -> bool:
 
 
 def check_access(call: Call, subject: Subject, wanted: int) -> None:
-    """EACCES."""
+    """Raise EACCES unless the caller has all `wanted` permissions."""
     if not allows(call, subject, wanted):
         raise fail(errno.EACCES, f"uid {call.uid} wants {wanted:o} of {subject.st.st_mode & 0o7777:04o}")
 
@@ -87,7 +89,7 @@ def check_access(call: Call, subject: Subject, wanted: int) -> None:
 
 
 def check_open(call: Call, subject: Subject, flags: int) -> None:
-    """`flags` are those of open(2). EACCES; EPERM O_NOATIME is for the owner."""
+    """Check an open with the open(2) `flags`. Raises EACCES, or EPERM for O_NOATIME by anyone but the owner."""
     if exempt(call):
         return
     check_access(call, subject, _RIGHTS_TO_OPEN[flags & os.O_ACCMODE] | (WRITE if flags & os.O_TRUNC else 0))
@@ -96,13 +98,13 @@ def check_open(call: Call, subject: Subject, flags: int) -> None:
 
 
 def check_anonymous(call: Call, subject: Subject, flags: int) -> None:
-    """Reading or writing through an anonymous fd. EACCES."""
+    """Check a read or write through an anonymous fd. Raises EACCES."""
     if call.uid != subject.st.st_uid:
         check_access(call, subject, _RIGHTS_TO_OPEN[flags & os.O_ACCMODE])
 
 
 def mode_after_write(call: Call, st: StatLike) -> int:
-    """The mode of a file after this caller has written to it: a program stops running as its owner or group."""
+    """Return a file's mode after this caller has written to it, which may clear its set-id bits."""
     mode = st.st_mode
     if exempt(call) or not mode & (mode_bits.S_ISUID | mode_bits.S_ISGID) or mode_bits.S_ISDIR(mode):
         return mode
@@ -110,24 +112,26 @@ def mode_after_write(call: Call, st: StatLike) -> int:
 
 
 def without_set_id(call: Call, st: StatLike) -> int:
-    """The mode without set-user-id. set-group-id goes too if it makes a program run as the group, or if the caller is
-    not in that group."""
+    """Return the mode without set-user-id.
+
+    Set-group-id is also cleared if the file is group-executable, or if the caller is not in its group.
+    """
     mode = st.st_mode & ~mode_bits.S_ISUID
     stranger = not exempt(call) and not in_group(call, st.st_gid)
     return mode & ~mode_bits.S_ISGID if mode & mode_bits.S_IXGRP or stranger else mode
 
 
-# --- names -----------------------------------------------------------------------------------------------------------
+# --- directory entries -----------------------------------------------------------------------------------------------
 
 
 def check_search(call: Call, parent: Subject) -> None:
-    """EACCES."""
+    """Raise EACCES unless the caller may search the directory."""
     if not exempt(call):
         check_access(call, parent, SEARCH)
 
 
 def check_make(call: Call, parent: Subject, kind: int = mode_bits.S_IFREG) -> None:
-    """A new name in a directory. EACCES; EPERM a device, which only root may make."""
+    """Check the creation of an entry. Raises EACCES, or EPERM for a device, which only root may create."""
     if exempt(call):
         return
     check_access(call, parent, WRITE | SEARCH)
@@ -136,15 +140,19 @@ def check_make(call: Call, parent: Subject, kind: int = mode_bits.S_IFREG) -> No
 
 
 def check_made_xattrs(call: Call, names: Iterable[str]) -> None:
-    """The xattrs of a new object. EPERM `security.` is for root: it can give a program more rights than the caller
-    has."""
+    """Raise EPERM if a caller other than root sets a `security.` xattr on a new object.
+
+    Such an xattr can give an executable more privileges than the caller has.
+    """
     if not exempt(call) and any(name.startswith("security.") for name in names):
         raise _for_the_owner(call)
 
 
 def made_mode(call: Call, parent: StatLike, mode: int) -> int:
-    """The mode of a new file (not a directory). In a set-group-id directory, a caller that is not in the group cannot
-    make a program that runs as that group."""
+    """Return the mode of a new file that is not a directory.
+
+    In a set-group-id directory, a caller outside the group cannot create an executable that runs as that group.
+    """
     program = mode_bits.S_ISGID | mode_bits.S_IXGRP
     inherits = parent.st_mode & mode_bits.S_ISGID and mode & program == program
     if inherits and not exempt(call) and not in_group(call, parent.st_gid):
@@ -153,8 +161,10 @@ def made_mode(call: Call, parent: StatLike, mode: int) -> int:
 
 
 def check_remove(call: Call, parent: Subject, victim: StatLike) -> None:
-    """Removing or replacing a name. EACCES; EPERM in a sticky directory, unless the object or the directory
-    is the caller's own."""
+    """Check the removal or replacement of an entry.
+
+    Raises EACCES, or EPERM in a sticky directory unless the caller owns the object or the directory.
+    """
     if exempt(call):
         return
     check_access(call, parent, WRITE | SEARCH)
@@ -166,7 +176,10 @@ def check_remove(call: Call, parent: Subject, victim: StatLike) -> None:
 def check_rename(
     call: Call, source: Subject, source_parent: Subject, target_parent: Subject, replaced: StatLike | None, moves: bool
 ) -> None:
-    """`moves`: to another directory. That changes a directory itself, as its `..` changes. EACCES; EPERM sticky."""
+    """Check a rename. Raises EACCES, or EPERM in a sticky directory.
+
+    `moves` means that the parent changes. For a directory that modifies its `..`, which needs write permission.
+    """
     if exempt(call):
         return
     check_remove(call, source_parent, source.st)
@@ -179,8 +192,11 @@ def check_rename(
 
 
 def check_link(call: Call, old: Subject, parent: Subject) -> None:
-    """As Linux with `protected_hardlinks`, which is set nearly everywhere: a caller cannot link a file of another user
-    that it may not write to, as the link would keep the file alive. EPERM; EACCES."""
+    """Check a hard link as Linux does with `protected_hardlinks`, which is enabled almost everywhere.
+
+    A caller cannot link another user's file that it may not write, because the link would keep the file alive. Raises
+    EPERM or EACCES.
+    """
     if exempt(call):
         return
     if call.uid != old.st.st_uid and not _safe_to_link(call, old):
@@ -198,8 +214,11 @@ def _safe_to_link(call: Call, old: Subject) -> bool:
 
 
 def check_attributes(call: Call, subject: Subject, new: NewAttributes, now_ns: int, opened: bool) -> NewAttributes:
-    """The attributes that setattr sets for this caller: set-id bits may go. EPERM; EACCES. `opened`: through an fd. The
-    right to write was checked when it was opened, so a new size needs no other check."""
+    """Check a setattr and return the attributes to apply, which may have set-id bits cleared.
+
+    `opened` means that the call uses an open fd. Write permission was checked at the open, so a size change needs no
+    further check. Raises EPERM or EACCES.
+    """
     if exempt(call):
         return new
     st = subject.st
@@ -220,8 +239,11 @@ def check_attributes(call: Call, subject: Subject, new: NewAttributes, now_ns: i
 
 
 def _for_this_caller(call: Call, st: StatLike, new: NewAttributes) -> NewAttributes:
-    """Set-group-id goes if the caller is not in the group. A change of owner or group ends the set-id bits of a
-    file."""
+    """Clear set-id bits as the kernel would.
+
+    A chmod drops set-group-id if the caller is not in the group. A change of owner or group clears the set-id bits of
+    anything but a directory.
+    """
     mode = new.mode
     if mode is not None:
         if not in_group(call, st.st_gid if new.gid is None else new.gid):
@@ -233,13 +255,13 @@ def _for_this_caller(call: Call, st: StatLike, new: NewAttributes) -> NewAttribu
 
 
 def mode_after_acl(call: Call, st: StatLike) -> int:
-    """The mode after a new access control list. As with chmod, set-group-id goes if the caller is not in the group."""
+    """Return the mode after setting an ACL. As with chmod, a caller outside the group clears set-group-id."""
     foreign = not exempt(call) and not in_group(call, st.st_gid)
     return st.st_mode & ~mode_bits.S_ISGID if foreign else st.st_mode
 
 
 def _is_present(new: NewAttributes, now_ns: int) -> bool:
-    """Are both times set to the present? Every caller with the right to write may do that, not only the owner."""
+    """Return whether both times are set to now. Any caller with write permission may do that, not only the owner."""
     return all(
         time is not None and (time == NOW_NS or abs(time - now_ns) <= PRESENT_SLACK_NS)
         for time in (new.atime_ns, new.mtime_ns)
@@ -250,8 +272,11 @@ def _is_present(new: NewAttributes, now_ns: int) -> bool:
 
 
 def check_get_xattr(call: Call, subject: Subject, name: str) -> None:
-    """ENODATA only root sees the attribute, or such an object cannot have it; EACCES a `user.` attribute of an object
-    that the caller may not read."""
+    """Check a getxattr.
+
+    Raises ENODATA if only root can see the xattr or the object's type cannot have it, and EACCES for a `user.` xattr of
+    an object that the caller may not read.
+    """
     if exempt(call):
         return
     if name.startswith("trusted."):
@@ -263,9 +288,12 @@ def check_get_xattr(call: Call, subject: Subject, name: str) -> None:
 
 
 def check_set_xattr(call: Call, subject: Subject, names: Iterable[str]) -> None:
-    """Setting and removing. `trusted.` and `security.` are for root, access control lists for the owner. `user.` is for
-    callers that may write to the object; it must be a file or a directory, and a sticky directory must be the caller's
-    own. EPERM; EACCES the caller may not write."""
+    """Check the setting or removal of xattrs.
+
+    `trusted.` and `security.` require root, and ACLs require the owner. `user.` requires write permission on a file or
+    directory, and ownership if the directory is sticky. Raises EACCES if write permission is missing, and EPERM in the
+    other cases.
+    """
     if exempt(call):
         return
     st = subject.st
@@ -281,15 +309,20 @@ def check_set_xattr(call: Call, subject: Subject, names: Iterable[str]) -> None:
 
 
 def check_xattrop(call: Call, subject: Subject, names: Iterable[str]) -> None:
-    """As for setting, but any caller may change the counters of replication: afr counts in the calls of its callers.
-    (The server of a brick keeps away clients that must not count.) EPERM EACCES."""
+    """Like `check_set_xattr`, but any caller may change the changelog counters.
+
+    Afr updates them with its callers' credentials. The brick's server is responsible for keeping out clients that must
+    not.
+    """
     if not exempt(call):
         check_set_xattr(call, subject, [name for name in names if not name.startswith(AFR_PREFIX)])
 
 
 def shows_xattr(call: Call, subject: Subject, name: str, by_name: bool = False) -> bool:
-    """May a list, or an answer in xdata, hold the attribute? Every caller may ask for `trusted.` attributes `by_name`,
-    as translators put such questions into the calls of their callers."""
+    """Return whether a listing or a reply's xdata may include the xattr.
+
+    Any caller may request `trusted.` xattrs `by_name`, because translators add such requests to their callers' calls.
+    """
     if exempt(call):
         return True
     if name.startswith("trusted."):

@@ -1,7 +1,7 @@
-"""Limits of the numbers that a caller may send.
+"""Range checks for the numeric arguments of fops.
 
-A brick refuses a number that no object can have. A system call would raise another error than OSError, or would take
-the number for a different one.
+A brick rejects a number that no object can have. Passed to a system call, it would raise an exception other than
+`OSError`, or be interpreted as a different number.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from volgraph.graph import NOW_NS, NewAttributes, fail
 
 OFFSET_MAX = (1 << 63) - 1
 ID_MAX = (1 << 32) - 2
-"""The highest id of a user or a group. The next number tells chown(2) to leave the owner as it is."""
+"""The highest uid or gid. The next value makes chown(2) leave the owner unchanged."""
 SECONDS_MAX = (1 << 63) - 1
-"""The latest time after 1970. The earliest time is one second further from 1970."""
+"""The latest timestamp, in seconds since the epoch. The earliest is `-SECONDS_MAX - 1`."""
 DEVICE_MAX = (1 << 32) - 1
 
 XATTR_CREATE = 1
@@ -24,13 +24,13 @@ XATTR_REPLACE = 2
 
 
 def check_offset(offset: int) -> None:
-    """The offset of a byte, or a size. EINVAL."""
+    """Raise EINVAL if a byte offset or a size is out of range."""
     if not 0 <= offset <= OFFSET_MAX:
         raise fail(errno.EINVAL, f"offset {offset}")
 
 
 def check_attributes(new: NewAttributes) -> None:
-    """Owner, group and times. EINVAL."""
+    """Raise EINVAL if the owner, the group or a timestamp is out of range."""
     for number in (new.uid, new.gid):
         if number is not None and not 0 <= number <= ID_MAX:
             raise fail(errno.EINVAL, f"owner {number}")
@@ -42,12 +42,12 @@ def check_attributes(new: NewAttributes) -> None:
 
 
 def check_device(rdev: int) -> None:
-    """EINVAL."""
+    """Raise EINVAL if a device number is out of range."""
     if not 0 <= rdev <= DEVICE_MAX:
         raise fail(errno.EINVAL, f"device {rdev}")
 
 
 def check_xattr_flags(flags: int) -> None:
-    """EINVAL."""
+    """Raise EINVAL for unknown setxattr flags."""
     if flags & ~(XATTR_CREATE | XATTR_REPLACE):
         raise fail(errno.EINVAL, f"flags {flags}")

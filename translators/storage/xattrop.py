@@ -1,4 +1,4 @@
-"""xattrop joins the values that were sent with those that are stored. Pure functions, which both bricks use."""
+"""The arithmetic of xattrop: pure functions that combine the sent values with the stored ones, for both bricks."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ from volgraph.graph import XattropKind, fail
 ADD, ADD64, OR, AND, GET_AND_SET, ADD_WITH_DEFAULT, ADD64_WITH_DEFAULT = XattropKind
 
 BELOW_ZERO = frozenset(("trusted.glusterfs.dht.mds",))
-"""Counters that go below zero. While a client of a distributed volume changes the xattrs of a directory, it takes one
-off this counter."""
+"""Counters that may be negative.
+
+A client of a distributed volume decrements this one while it changes a directory's xattrs.
+"""
 
 Joiner: TypeAlias = Callable[[bytes | None, bytes], bytes]
 """Takes the stored value (None if there is none) and the one that was sent. Returns the new value."""
@@ -24,10 +26,10 @@ Joiner: TypeAlias = Callable[[bytes | None, bytes], bytes]
 def join_all(
     kind: XattropKind, stored: Mapping[str, bytes], values: Mapping[str, bytes]
 ) -> tuple[dict[str, bytes], dict[str, bytes]]:
-    """The values that an xattrop answers, and those that it stores. A key that is sent with all zeros only reads.
+    """Return the values that an xattrop replies with and those that it stores. An all-zero value only reads its key.
 
-    Values that become zero are stored last. So a crash on the way leaves a mark too many, never one too few. EINVAL a
-    length that does not fit; EOVERFLOW; EOPNOTSUPP an unknown kind.
+    Values that become zero are stored last, so a crash in between can leave an extra counter set but never a missing
+    one. Raises EINVAL for a mismatched length, EOVERFLOW, or EOPNOTSUPP for an unknown kind.
     """
     answer, to_store = _join_all(kind, tuple(stored.items()), tuple(values), tuple(map(bytes, values.values())))
     return answer.copy(), to_store.copy()
@@ -37,7 +39,7 @@ def join_all(
 def _join_all(
     kind: XattropKind, before: tuple[tuple[str, bytes], ...], keys: tuple[str, ...], values: tuple[bytes, ...]
 ) -> tuple[dict[str, bytes], dict[str, bytes]]:
-    """Most transactions count alike, so the last results are kept."""
+    """Implement `join_all` with a cache, because most transactions apply the same deltas."""
     stored = dict(before)
     answer: dict[str, bytes] = {}
     set_to: dict[str, bytes] = {}
@@ -52,7 +54,7 @@ def _join_all(
 def _join_one(
     kind: XattropKind, before: bytes | None, sent: bytes, below_zero: bool
 ) -> tuple[bytes, bytes | None, bool]:
-    """For one key: the answer, the value to store or None, and whether that is zero."""
+    """Return one key's reply value, the value to store or None, and whether the new value is zero."""
     after = _add(4, before, sent, below_zero) if below_zero and kind == ADD else _joiner(kind)(before, sent)
     changes = any(sent)
     earlier = bytes(len(after)) if before is None else before
@@ -61,10 +63,10 @@ def _join_one(
 
 
 def join(kind: XattropKind, stored: bytes | None, sent: bytes) -> bytes:
-    """The new value of one key. All values are big-endian arrays.
+    """Return the new value of one key. All values are big-endian arrays.
 
-    The numbers to add are signed, stored counters are unsigned. EOVERFLOW a sum that does not fit: a counter never
-    wraps; EINVAL a length that does not fit; EOPNOTSUPP an unknown kind.
+    Deltas are signed, and stored counters are unsigned. A counter never wraps: a sum that does not fit raises
+    EOVERFLOW. Raises EINVAL for a mismatched length, and EOPNOTSUPP for an unknown kind.
     """
     return _joiner(kind)(stored, sent)
 
@@ -94,13 +96,13 @@ def _add(width: int, stored: bytes | None, sent: bytes, below_zero: bool = False
 
 @lru_cache(maxsize=64)
 def _arrays(width: int, count: int) -> tuple[struct.Struct, struct.Struct]:
-    """The layouts of the numbers to add, and of the stored counters."""
+    """Return the layouts of the signed deltas and of the unsigned stored counters."""
     letter = "i" if width == 4 else "q"
     return struct.Struct(f">{count}{letter}"), struct.Struct(f">{count}{letter.upper()}")
 
 
 def _add_with_default(width: int, stored: bytes | None, sent: bytes) -> bytes:
-    """`sent` has two halves: the numbers to add, and defaults that take the place of stored counters that are zero."""
+    """Add with defaults. The first half of `sent` holds the deltas; the second replaces counters that are zero."""
     half = len(sent) // 2
     if len(sent) % 2 or half % width:
         raise fail(errno.EINVAL, f"xattrop: {len(sent)} bytes are not two arrays")

@@ -1,4 +1,4 @@
-"""storage/memory: attributes of objects, and the space of the brick."""
+"""The attribute fops of storage/memory, and statfs."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def fsetattr(self: MemoryNode, call: Call, fd: Fd, new: NewAttributes) -> ReadyR
 
 
 def _set(node: MemoryNode, call: Call, inode: Inode, new: NewAttributes, opened: bool) -> ReadyReply[Changed]:
-    """The mode of a symlink cannot be set. A request for it is passed over, as the kernel does."""
+    """Apply a setattr. As in the kernel, the mode of a symlink cannot be set; such a request is ignored."""
     check_attributes(new)
     pre = inode.iatt
     now = node._now()

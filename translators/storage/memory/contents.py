@@ -1,4 +1,4 @@
-"""storage/memory: contents of files."""
+"""The data fops of storage/memory."""
 
 from __future__ import annotations
 
@@ -48,8 +48,10 @@ def open(self: MemoryNode, call: Call, loc: Loc, flags: int, fd: Fd) -> ReadyRep
 
 
 def open_file(node: MemoryNode, call: Call, fd: Fd, inode: Inode, flags: int) -> None:
-    """O_TRUNC empties a file that is opened for writing. EISDIR a directory cannot be opened for writing; ELOOP a
-    symlink, ENXIO a device or the like; EACCES."""
+    """Open an inode. O_TRUNC empties a file only if it is opened for writing.
+
+    Raises EISDIR for a directory opened for writing, ELOOP for a symlink, ENXIO for a special file, or EACCES.
+    """
     if inode.is_dir and flags & WRITING:
         raise fail(errno.EISDIR, inode.gfid)
     if not inode.is_dir and not inode.is_file:
@@ -123,7 +125,7 @@ def writev(self: MemoryNode, call: Call, fd: Fd, data: Buffer, offset: int, flag
     if flags & os.O_APPEND:
         offset = size
     length = len(data)
-    check_offset(offset + length)  # pwrite(2) says EINVAL here; the other fops say EFBIG to a range behind the end
+    check_offset(offset + length)  # pwrite(2) returns EINVAL past the maximum offset; other fops return EFBIG
     check_range(offset, length)
     pre = inode.iatt
     if length:
@@ -208,7 +210,7 @@ def copy_file_range(
     length: int,
     flags: int = 0,
 ) -> ReadyReply[Copied]:
-    """As copy_file_range(2): EINVAL the two ranges overlap, EBADF the target is open for appending."""
+    """Copy like copy_file_range(2). Raises EINVAL if the ranges overlap, and EBADF for an O_APPEND target."""
     source, target = _readable(self, call, fd_in), _writable(self, call, fd_out)
     slot = fd_out.slots.get(self)
     if slot is not None and slot.flags & os.O_APPEND:
@@ -224,11 +226,11 @@ def copy_file_range(
     return ReadyReply(Copied(written.count, written.post, written.pre, written.post))
 
 
-# --- what they share -------------------------------------------------------------------------------------------------
+# --- helpers ---------------------------------------------------------------------------------------------------------
 
 
 def drop_set_id(node: MemoryNode, call: Call, inode: Inode) -> None:
-    """When a caller other than root changes a file, the file stops being a set-user-id program."""
+    """Clear the set-id bits of a file that a caller other than root modifies."""
     mode = permission.mode_after_write(call, inode.st)
     if mode != inode.st.st_mode:
         inode.restat(st_mode=mode)
@@ -236,7 +238,10 @@ def drop_set_id(node: MemoryNode, call: Call, inode: Inode) -> None:
 
 
 def _readable(node: MemoryNode, call: Call, fd: Fd) -> Inode:
-    """EISDIR EINVAL no file; EACCES an anonymous fd, and the caller may not read."""
+    """Return the fd's file for reading.
+
+    Raises EISDIR or EINVAL if it is not a regular file, and EACCES if the fd is anonymous and the caller may not read.
+    """
     inode = node._inode_of(fd)
     if not inode.is_file:
         raise inode.no_file()
@@ -246,7 +251,11 @@ def _readable(node: MemoryNode, call: Call, fd: Fd) -> Inode:
 
 
 def _writable(node: MemoryNode, call: Call, fd: Fd) -> Inode:
-    """EISDIR EINVAL no file; EBADF the fd cannot write; EACCES an anonymous fd, and the caller may not write."""
+    """Return the fd's file for writing.
+
+    Raises EISDIR or EINVAL if it is not a regular file, EBADF if the fd is read-only, and EACCES if the fd is anonymous
+    and the caller may not write.
+    """
     inode = node._inode_of(fd)
     if not inode.is_file:
         raise inode.no_file()
@@ -259,8 +268,11 @@ def _writable(node: MemoryNode, call: Call, fd: Fd) -> Inode:
 
 
 def _reserve(node: MemoryNode, inode: Inode, offset: int, length: int) -> Iatt:
-    """Take space for a range. The answer is the attributes from before. ENOSPC; EINVAL EFBIG no such range."""
+    """Allocate space for a range, and return the file's attributes before the change.
+
+    Raises ENOSPC, or EINVAL or EFBIG for an invalid range.
+    """
     check_range(offset, length, least=1)
-    node._room_for(length // PAGE)  # bounds the time that counting the pages of the range takes
+    node._room_for(length // PAGE)  # bounds the time needed to count the pages in the range
     node._grow(inode, offset, length)
     return inode.iatt

@@ -1,4 +1,4 @@
-"""Planned faults: calls of a brick in memory that fail. The plan is data, so that a run can be repeated."""
+"""Fault injection for storage/memory. The plan is data, so a run is reproducible."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ from volgraph.graph.lazy_attrs import define, frozen
 
 @frozen
 class Fault:
-    """A call fails with the errno `code` and does nothing. If `done` is set it does its work first, so that only the
-    reply is lost. With code 0 a write is short: it writes half of its data, and says so."""
+    """One injected fault: the call fails with the errno `code` and has no effect.
+
+    If `done` is set, the call takes effect first, so only the reply is lost. Code 0 causes a short write, which writes
+    half of the data and returns that count.
+    """
 
     code: int
     done: bool = False
@@ -21,14 +24,16 @@ class Fault:
 
 @define
 class Faults:
-    """The calls of the brick that fail, by their number from 1. Calls for locks are not counted. The store keeps the
-    plan and the number of `calls` when the brick restarts."""
+    """A plan of faults by call number, starting at 1.
+
+    Lock calls are not counted. The store keeps the plan and the `calls` counter across restarts of the brick.
+    """
 
     plan: Mapping[int, Fault]
     calls: int = 0
 
     def detours(self, node: object) -> Mapping[str, Callable[..., Any]]:
-        """The fops of a node, with these faults."""
+        """Return the node's fops, wrapped to inject these faults."""
         counted = [name for name, kind in FOPS.items() if kind is not FopKind.LOCK and name not in ("ipc", "getspec")]
         return {name: partial(self._call, name, getattr(node, name)) for name in counted}
 
@@ -45,6 +50,6 @@ class Faults:
 
 
 def _halved(args: tuple[Any, ...]) -> tuple[Any, ...]:
-    """The arguments of a writev with half of its data, but at least one byte."""
+    """Return the arguments of a writev with its data cut to half, rounded up."""
     call, fd, data, *rest = args
     return (call, fd, data[: (len(data) + 1) // 2], *rest)

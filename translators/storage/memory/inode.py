@@ -1,4 +1,4 @@
-"""One object of a brick in memory: its present state, and the state that survives a loss of power."""
+"""An inode of storage/memory: its current state, and the durable state that survives a power loss."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .sparse import PAGE, SparseBytes
 
 @define(eq=False)
 class Durable:
-    """The state of an inode after a loss of power."""
+    """The state of an inode after a power loss."""
 
     st: Stat
     contents: SparseBytes
@@ -26,24 +26,26 @@ class Durable:
 
 @define(eq=False)
 class Inode:
-    """`st` is replaced by each change and never changed in place, so that a reply that holds it is a snapshot."""
+    """One object. Each change replaces `st` instead of modifying it, so a reply that holds it is a snapshot."""
 
     gfid: Gfid
     st: Stat
     parent: Inode | None = None
-    """The directory that a directory is in. None for the root, and for all that is no directory."""
+    """The parent of a directory. None for the root and for other types."""
     xattrs: dict[str, bytes] = field(factory=dict)
     contents: SparseBytes = field(factory=SparseBytes)
     target: bytes = b""
     names: dict[bytes, Inode] = field(factory=dict)
     cookies: dict[bytes, int] = field(factory=dict)
-    """The place of each name in a listing. The numbers grow in the order of `names` and never change."""
+    """The readdir position of each name. Positions increase in the order of `names` and never change."""
     next_cookie: int = 1
     open_fds: int = 0
     durable: Durable | None = None
     tied: set[Inode] = field(factory=set)
-    """Directories that exchanged a name with this one since it was last pinned. They are pinned together, as a rename
-    is atomic."""
+    """The directories linked to this one by a rename since it was last pinned.
+
+    They are pinned together, because a rename is atomic.
+    """
     stamp: Stamp | None = None
     previous_stamp: Stamp | None = None
     """Stamps are never synced, so a power loss may bring this one back."""
@@ -73,13 +75,13 @@ class Inode:
         return self.st.st_mode & 0o170000 == mode_bits.S_IFLNK
 
     def no_file(self) -> OSError:
-        """The error of a fop that needs a file: EISDIR for a directory, EINVAL for anything else."""
+        """Return the error for a fop that needs a regular file: EISDIR for a directory, otherwise EINVAL."""
         return fail(errno.EISDIR if self.is_dir else errno.EINVAL, self.gfid)
 
     # --- attributes --------------------------------------------------------------------------------------------------
 
     def touch(self, now_ns: int) -> None:
-        """Set the times after a change of contents or names, and the size with them."""
+        """Update the mtime, ctime and size after a change to the contents or entries."""
         self._measure()
         self.st.st_mtime_ns = self.st.st_ctime_ns = now_ns
 
@@ -98,17 +100,17 @@ class Inode:
         return self.xattrs.get(acls.ACCESS)
 
     def set_acl(self, entries: Sequence[acls.AclEntry]) -> None:
-        """Set the access control list, and the mode with it. A list that says no more than a mode is not kept."""
+        """Set the ACL and update the mode to match. An ACL that is equivalent to the mode is not stored."""
         self.restat(st_mode=self.st.st_mode & ~0o777 | acls.mode_of(entries))
         if acls.is_only_a_mode(entries):
             self.xattrs.pop(acls.ACCESS, None)
         else:
             self.xattrs[acls.ACCESS] = acls.packed(entries)
 
-    # --- names of a directory ----------------------------------------------------------------------------------------
+    # --- directory entries -------------------------------------------------------------------------------------------
 
     def child(self, name: bytes) -> Inode:
-        """ENOENT."""
+        """Return the entry `name`, or raise ENOENT."""
         inode = self.names.get(name)
         if inode is None:
             raise fail(errno.ENOENT, name)
@@ -123,18 +125,18 @@ class Inode:
         del self.cookies[name]
         return self.names.pop(name)
 
-    # --- a loss of power ---------------------------------------------------------------------------------------------
+    # --- power loss --------------------------------------------------------------------------------------------------
 
     def pin(self) -> None:
-        """Make the present state durable, as fsync does. The names of a directory are part of it."""
+        """Make the current state durable, as fsync does. This includes a directory's entries."""
         self.durable = Durable(self.st, self.contents.copy(), self.xattrs.copy(), self.names.copy())
 
     def has_for_good(self, child: Inode) -> bool:
-        """Would the child still have a name in this directory after a loss of power?"""
+        """Return whether `child` would still have an entry in this directory after a power loss."""
         return self.durable is not None and any(each is child for each in self.durable.names.values())
 
     def restore(self) -> None:
-        """Go back to the state that was pinned last."""
+        """Revert to the state that was last pinned."""
         durable = self.durable
         assert durable is not None, "every object is pinned when it is made"
         self.st, self.xattrs, self.contents = durable.st, durable.xattrs.copy(), durable.contents.copy()
@@ -148,7 +150,7 @@ class Inode:
 
 
 def _copied(st: Stat) -> Stat:
-    """Does what attrs.evolve does, in a fifth of its time: every change of an inode needs it."""
+    """Copy a `Stat` in a fifth of the time of `attrs.evolve`. Every change to an inode needs a copy."""
     return Stat(
         st.st_mode,
         st.st_nlink,

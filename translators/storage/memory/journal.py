@@ -1,13 +1,13 @@
-"""The changes that a brick in memory has not synced yet, and the states that a loss of power may leave.
+"""The unsynced changes of a memory brick, and the states that a power loss may leave.
 
-A loss of power leaves a state that a journalling file system could leave:
+A power loss leaves a state that a journaling file system could leave:
 
-- The attributes and xattrs of an object are one block. It holds a state that they had at some moment.
-- Each write to a file reaches the disk or does not, whether the others do or not.
-- A change of names is atomic, and so is a rename.
-- Changes of names reach the disk in any order that is possible. A name is given to another object after the first one
-  has left it. A directory is removed after the names in it. No object is moved into a directory that does not exist
-  yet. Directories move one after the other.
+- An object's attributes and xattrs form one block, which holds a state that they had at some point.
+- Each write to a file persists or is lost independently of the others.
+- A change to directory entries, including a rename, is atomic.
+- Changes to directory entries persist in any order that respects their dependencies. A name is reused only after its
+  previous object has left it. A directory is removed only after its entries. No object is moved into a directory that
+  does not exist yet. Directory renames persist in order.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from .inode import Inode
 from .sparse import SparseBytes
 
 Keep: TypeAlias = Literal["all", "synced", "prefix", "subset", "torn", "sizes"]
-"""Which of the changes that were not synced are left:
+"""Which unsynced changes survive a crash:
 
 - `all`: every one, as when only the process is killed
 - `synced`: none
-- `prefix`: those up to a random moment
-- `subset`: a random choice that can reach the disk without the others
+- `prefix`: those up to a random point
+- `subset`: a random subset that can persist without the others
 - `torn`: those up to the middle of a write
 - `sizes`: all, but some files have grown without their data
 """
 
 JOURNAL_MAX = 65536
-"""The most changes that are remembered. Beyond it the oldest half reaches the disk, as on any machine in time."""
+"""The maximum number of unsynced changes. Beyond it the oldest half becomes durable, as with background writeback."""
 
 Place: TypeAlias = tuple[Inode, bytes, Inode]
 """A directory, a name in it, and the object that has this name."""
@@ -44,7 +44,7 @@ Place: TypeAlias = tuple[Inode, bytes, Inode]
 
 @define(eq=False)
 class Contents:
-    """A change of the contents of a file, by `how(contents, *args)`."""
+    """A change to a file's contents, applied as `how(contents, *args)`."""
 
     inode: Inode
     how: Callable[..., None]
@@ -68,7 +68,7 @@ class Contents:
         attrs.evolve(self, args=(offset, data[:length])).apply()
 
     def apply_size(self) -> None:
-        """Let the file grow without the data of a write. Its range reads as zeros, or as the old bytes."""
+        """Extend the file without the write's data. The range reads as zeros or as the old bytes."""
         assert self.inode.durable is not None
         offset, data = self.args
         self.inode.durable.contents.extend(offset + len(data))
@@ -76,7 +76,7 @@ class Contents:
 
 @define(eq=False)
 class Block:
-    """The attributes and xattrs of an object at one moment."""
+    """A snapshot of an object's attributes and xattrs."""
 
     inode: Inode
     st: Stat
@@ -93,24 +93,24 @@ class Block:
 
 @define(eq=False)
 class Names:
-    """Names that have gone and come in one change."""
+    """The directory entries that one atomic change removed and added."""
 
     gone: Sequence[Place]
     come: Sequence[Place]
 
     @property
     def inodes(self) -> tuple[Inode, ...]:
-        """The directories whose names have changed."""
+        """The directories whose entries changed."""
         return tuple(directory for directory, _, _ in (*self.gone, *self.come))
 
     @property
     def directories(self) -> tuple[Inode, ...]:
-        """The objects with these names that are directories."""
+        """The directories that the changed entries refer to."""
         return tuple(inode for _, _, inode in (*self.gone, *self.come) if inode.is_dir)
 
     @property
     def removed(self) -> tuple[Inode, ...]:
-        """The directories that have lost their name and got no other."""
+        """The directories that lost their name without gaining another."""
         stays = {id(inode) for _, _, inode in self.come}
         return tuple(inode for _, _, inode in self.gone if inode.is_dir and id(inode) not in stays)
 
@@ -128,7 +128,7 @@ Change: TypeAlias = Contents | Block | Names
 
 
 class Journal:
-    """The changes that a loss of power may lose, the oldest first."""
+    """The changes that a power loss may lose, oldest first."""
 
     def __init__(self) -> None:
         self.changes: list[Change] = []
@@ -141,12 +141,12 @@ class Journal:
             _apply(oldest)
 
     def synced(self, inodes: Iterable[Inode]) -> None:
-        """These inodes were pinned in their present state, so their changes can no longer be lost."""
+        """Drop the changes of inodes that were just pinned, because they can no longer be lost."""
         pinned = {id(inode) for inode in inodes}
         self.changes = [change for change in self.changes if not any(id(inode) in pinned for inode in change.inodes)]
 
     def lose(self, keep: Keep, rng: random.Random) -> None:
-        """The power goes: apply the changes that are left to the durable states, and forget all changes."""
+        """Simulate a power loss: apply the surviving changes to the durable states, and clear the journal."""
         changes, self.changes = self.changes, []
         if keep == "prefix":
             _apply(changes[: rng.randint(0, len(changes))])
@@ -177,7 +177,7 @@ def _tear(changes: Sequence[Change], rng: random.Random) -> None:
 
 
 def _grow(changes: Sequence[Change], rng: random.Random) -> None:
-    """Apply all changes, but of some writes only the growth of the file."""
+    """Apply all changes, but for a random subset of the writes only extend the file."""
     for change in changes:
         if isinstance(change, Contents) and change.is_write and rng.random() < 0.5:
             change.apply_size()
@@ -186,7 +186,7 @@ def _grow(changes: Sequence[Change], rng: random.Random) -> None:
 
 
 def possible(changes: Sequence[Change], wanted: Sequence[bool]) -> list[Change]:
-    """Those of the `wanted` changes that can reach the disk without the others."""
+    """Return those of the `wanted` changes that can persist without the others."""
     lost: set[Any] = set()
     kept: list[Change] = []
     for change, chosen in zip(changes, wanted, strict=True):
@@ -201,7 +201,7 @@ def possible(changes: Sequence[Change], wanted: Sequence[bool]) -> list[Change]:
 
 
 def _needs(change: Names) -> set[Any]:
-    """The conditions of a change. It can be kept only if none of them is lost."""
+    """Return the preconditions of a change. It can survive only if none of them is lost."""
     needs: set[Any] = {(id(directory), name) for directory, name, _ in (*change.gone, *change.come)}
     needs |= {("made", id(directory)) for directory in change.inodes}
     needs |= {("emptied", id(directory)) for directory in change.removed}
@@ -212,11 +212,11 @@ def _needs(change: Names) -> set[Any]:
 
 
 def _provides(change: Names) -> set[Any]:
-    """The conditions that are lost with a change."""
+    """Return the preconditions of later changes that are lost if this change is lost."""
     provides: set[Any] = {(id(directory), name) for directory, name, _ in (*change.gone, *change.come)}
     provides |= {("emptied", id(directory)) for directory in change.inodes}
     provides |= {("made", id(inode)) for _, _, inode in change.come if inode.is_dir}
-    provides |= {inode.gfid for _, _, inode in change.gone}  # no two objects of one gfid
+    provides |= {inode.gfid for _, _, inode in change.gone}  # two objects must never share a gfid
     if change.directories:
         provides.add("tree")
     return provides

@@ -1,4 +1,4 @@
-"""What a brick in memory remembers of its files: how each looked when all copies were last known to be equal."""
+"""The baseline table of storage/memory: each file's stat signature when all replicas were last known to be equal."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class LastEqualInMemory(LastEqualRecord):
     def __init__(self) -> None:
         self._rows: dict[Gfid, tuple[Equality, int]] = {}
         self._before: dict[Gfid, tuple[Equality, int]] = {}
-        """The row before the last one: a loss of power may bring it back."""
+        """The previous row of each file, which a power loss may bring back."""
 
     def _row(self, gfid: Gfid) -> Equality | None:
         return self._rows[gfid][0] if gfid in self._rows else None
@@ -26,10 +26,10 @@ class LastEqualInMemory(LastEqualRecord):
         return sum(followed > time_ns for _, followed in self._rows.values())
 
     def removed(self, gfid: Gfid) -> None:
-        """The last name of a file was removed."""
+        """Drop the rows of a file whose last name was removed."""
         self._rows.pop(gfid, None)
         self._before.pop(gfid, None)
 
     def lose(self) -> None:
-        """The power is gone: nothing here was synced, so all rows are of an earlier time."""
+        """Simulate a power loss. The table is never synced, so every row reverts to its previous version."""
         self._rows, self._before = self._before, {}

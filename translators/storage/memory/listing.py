@@ -1,4 +1,4 @@
-"""storage/memory: listings of directories. A heal index is read as a directory, too: its names are gfids."""
+"""The directory listing fops of storage/memory. A heal index is also read as a directory, whose entries are gfids."""
 
 from __future__ import annotations
 
@@ -45,8 +45,10 @@ def fsyncdir(self: MemoryNode, call: Call, fd: Fd, datasync: int = 0) -> ReadyRe
 
 
 def _list(node: MemoryNode, call: Call, fd: Fd, size: int, offset: int, with_iatt: bool) -> Entries:
-    """The names whose place in the listing is `offset` or higher, as many as fit into `size` bytes but at least one. A
-    caller that may not search the directory gets names alone. ENOTDIR EACCES."""
+    """Return the entries from position `offset` onwards: as many as fit in `size` bytes, but at least one.
+
+    A caller that may not search the directory gets no attributes. Raises ENOTDIR or EACCES.
+    """
     directory = node._inode_of(fd)
     if not directory.is_dir:
         raise fail(errno.ENOTDIR, fd.gfid)
@@ -89,8 +91,10 @@ def _entries_of_index(node: MemoryNode, index: Gfid, offset: int) -> Iterator[En
 
 
 def unlist(node: MemoryNode, call: Call, loc: Loc) -> None:
-    """Drop a stale entry of a heal index. An object that still has marks is listed again at its next xattrop. ENOENT;
-    EACCES the index is for root and for the system's own calls."""
+    """Remove a stale heal index entry. An object that still has nonzero counters is listed again at its next xattrop.
+
+    Raises ENOENT, or EACCES unless the caller is root or the call is internal.
+    """
     node._check_up()
     if not permission.exempt(call):
         raise fail(errno.EACCES, loc.name)

@@ -1,4 +1,4 @@
-"""storage/memory: locks. The lock table does the work. Here a loc or an fd becomes the gfid of an object."""
+"""The lock fops of storage/memory. They resolve the loc or fd to a gfid and call the lock table."""
 
 from __future__ import annotations
 
@@ -49,6 +49,6 @@ def fentrylk(
 
 
 def _to_unlock(node: MemoryNode, gfid: Gfid) -> Gfid:
-    """An unlock needs no object: the lock is given back even if its object was removed meanwhile. ENOTCONN."""
+    """Return `gfid` unresolved, so that a lock can be released even if its object is gone. May raise ENOTCONN."""
     node._check_up()
     return gfid

@@ -1,4 +1,4 @@
-"""storage/memory: the class, with its table of fops."""
+"""The `Memory` translator and its table of fops."""
 
 from __future__ import annotations
 
@@ -50,10 +50,10 @@ class Memory(MemoryNode):
     def glances(self, call: Call, paths: Paths) -> Awaitable[Seen]:
         return by_lookups(self.lookup, call, paths)
 
-    # Each fop is a function with `self`, in the file that is named here. In this class it is a method like any other: a
-    # call costs nothing more, and a subclass may override it.
+    # Each fop is a function that takes `self`, defined in the module named here. Assigning it in the class body makes
+    # it an ordinary method, with no extra call overhead, which a subclass can override.
 
-    # --- names -------------------------------------------------------------------------------------------------------
+    # --- directory entries -------------------------------------------------------------------------------------------
 
     lookup = names.lookup
     mknod = names.mknod

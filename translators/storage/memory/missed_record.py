@@ -1,4 +1,4 @@
-"""The record of changes that other copies missed, in memory."""
+"""The journal of changes that other replicas missed, for storage/memory."""
 
 from __future__ import annotations
 

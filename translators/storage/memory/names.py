@@ -1,4 +1,4 @@
-"""storage/memory: names in directories, and the objects that are made, moved and removed by name."""
+"""The namespace fops of storage/memory: lookup, creation, removal and rename."""
 
 from __future__ import annotations
 
@@ -57,13 +57,13 @@ def lookup(self: MemoryNode, call: Call, loc: Loc) -> ReadyReply[LookedUp]:
 
 
 def _parent_to_change(node: MemoryNode, loc: Loc) -> Inode:
-    """EPERM a heal index: only its entries can be removed, by unlink."""
+    """Return the parent directory to modify. Raises EPERM for a heal index, which supports only unlink."""
     if loc.parent in INDEX_OF_GFID:
         raise fail(errno.EPERM, loc.name)
     return node._parent(loc)
 
 
-# --- making ----------------------------------------------------------------------------------------------------------
+# --- creating --------------------------------------------------------------------------------------------------------
 
 
 def mknod(self: MemoryNode, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> ReadyReply[Made]:
@@ -83,7 +83,7 @@ def mknod(self: MemoryNode, call: Call, loc: Loc, mode: int, rdev: int, umask: i
 
 
 def _filled(node: MemoryNode, call: Call, inode: Inode, file: WholeFile, made: Made) -> ReadyReply[Made]:
-    """Give a new file its contents and its owner and times."""
+    """Give a new file its inline contents, owner and times."""
     if file.contents:
         node._grow(inode, 0, len(file.contents))
         node.store.write(inode, 0, file.contents)
@@ -151,7 +151,7 @@ def link(self: MemoryNode, call: Call, old: Loc, new: Loc) -> ReadyReply[Made]:
 def _make(
     node: MemoryNode, call: Call, parent: Inode, name: bytes, mode: int, *, rdev: int = 0, target: bytes = b""
 ) -> ReadyReply[Made]:
-    """Put a new object at a name, with the gfid and the xattrs that the call brings along."""
+    """Create an object at a name, with the gfid and xattrs from the call's xdata."""
     gfid = requested_gfid(call)
     xattrs = requested_xattrs(call)
     if call.uid:
@@ -183,12 +183,12 @@ def _make(
 
 
 def _masked(parent: Inode, mode: int, umask: int) -> int:
-    """A default access control list of the directory takes the place of the umask."""
+    """Apply the umask to `mode`, unless the directory has a default ACL."""
     return mode & (0o7777 if acls.DEFAULT in parent.xattrs else ~umask & 0o7777)
 
 
 def _inherit_acl(inode: Inode, parent: Inode) -> None:
-    """A new object gets its access control list from the default list of its directory, unless the call brings one."""
+    """Derive a new object's ACL from its directory's default ACL, unless the call supplied one."""
     default = parent.xattrs.get(acls.DEFAULT)
     if default is not None and not inode.is_symlink and acls.ACCESS not in inode.xattrs:
         inode.set_acl(acls.inherited(acls.parse(default), inode.st.st_mode)[0])
@@ -228,7 +228,7 @@ def rmdir(self: MemoryNode, call: Call, loc: Loc, xflags: int = 0) -> ReadyReply
 
 
 def _to_remove(node: MemoryNode, call: Call, loc: Loc) -> tuple[Inode, Inode]:
-    """The directory, and the object in it that the caller may remove. ENOENT EACCES EPERM."""
+    """Return the parent and the object to remove, after permission checks. Raises ENOENT, EACCES or EPERM."""
     parent = _parent_to_change(node, loc)
     if call.uid:
         permission.check_search(call, parent)
@@ -245,8 +245,11 @@ def _remove(node: MemoryNode, call: Call, parent: Inode, name: bytes, xdata: Xda
 
 
 def _stood(node: MemoryNode, call: Call, gone: Inode | None, moved: Inode | None = None) -> Xdata | None:
-    """For a caller that asks: the object that is about to be removed or replaced, and the one that is moved. ESTALE
-    they are not the objects that the caller has seen."""
+    """Return the pre-images that `STOOD_KEY` requests, or None if the call does not carry that key.
+
+    `gone` is about to be removed or replaced, and `moved` is about to be renamed. Raises ESTALE if the caller expects
+    different objects.
+    """
     if call.asked(STOOD_KEY) is None:
         return None
     refuse_others(call.asked(STOOD_KEY), *(None if inode is None else inode.gfid for inode in (gone, moved)))
@@ -284,7 +287,11 @@ def rename(self: MemoryNode, call: Call, old: Loc, new: Loc) -> ReadyReply[Renam
 
 
 def _check_move(inode: Inode, replaced: Inode | None, target: Inode, name: bytes) -> None:
-    """EINVAL into itself; ENOTDIR EISDIR a directory and something else; ENOTEMPTY."""
+    """Validate a rename.
+
+    Raises EINVAL if a directory would move into itself, ENOTDIR or EISDIR if only one of the two objects is a
+    directory, and ENOTEMPTY if the replaced directory has entries.
+    """
     above: Inode | None = target if inode.is_dir else None
     while above is not None:
         if above is inode:

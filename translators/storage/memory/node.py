@@ -1,7 +1,7 @@
-"""`MemoryNode`: what all fops of storage/memory share. It comes up and crashes, finds objects, counts space and answers
-questions in xdata.
+"""The state that all fops of storage/memory share: lifecycle, object resolution, space accounting and xdata replies.
 
-Its names with an underscore are for the fops, which stand in the other files of this folder.
+The underscore-prefixed members of `MemoryNode` are also used by the fops, which are defined in other modules of this
+package.
 """
 
 from __future__ import annotations
@@ -60,12 +60,12 @@ class OpenFile:
 
 @attrs.define(eq=False)
 class MemoryNode(Leaf):
-    """See `Memory`, which adds the fops."""
+    """The base class of `Memory`, which adds the fops."""
 
     size_limit: int = option(size(low=PAGE), default=4 << 30, help="space for contents; ENOSPC beyond it")
 
     store: MemoryStore = attrs.field(factory=MemoryStore, kw_only=True, repr=False)
-    """The contents. A new node on an old store is the brick after a restart."""
+    """The brick's contents. A new node on an existing store models the brick after a restart."""
     _open: set[Fd] = attrs.field(init=False, factory=set, repr=False)
     _crashed: bool = attrs.field(init=False, default=False, repr=False)
     _stamps: StampTable = attrs.field(init=False, repr=False)
@@ -74,7 +74,7 @@ class MemoryNode(Leaf):
         super().__attrs_post_init__()
         self._stamps = StampTable(self.mirrors, self._now)
 
-    # --- life --------------------------------------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------------------------------------
 
     def detours(self) -> Mapping[str, Callable[..., Awaitable[Any]]]:
         faults = self.store.faults
@@ -88,15 +88,16 @@ class MemoryNode(Leaf):
         self._forget_process()
 
     def crash(self, keep: Keep = "all", rng: random.Random | None = None) -> None:
-        """End like a process that is killed: locks and fds are gone, and the node is down until `restart`. An fd
-        through which a lock was held answers EBADFD from then on, until it is closed.
+        """Simulate a killed process: drop all locks and fds, and stay down until `restart`.
 
-        Unless `keep` is "all", the power goes as well. What fsync and fsyncdir have made durable stays. `keep` says how
-        much of the rest stays, and `rng` chooses it. Any `keep` but "all" and "synced" needs a store with a journal.
-        After a loss of power the brick says that it is suspect, as storage/posix does.
+        An fd through which a lock was held fails with EBADFD from then on, until it is closed.
+
+        Unless `keep` is "all", this also simulates a power loss. Whatever fsync and fsyncdir made durable survives.
+        `keep` determines how much of the rest survives, and `rng` selects it. Any `keep` other than "all" and "synced"
+        needs a store with a journal. After a power loss the brick reports itself as suspect, as storage/posix does.
         """
         self._crashed = True
-        self.rise(ChildDown(self, "crashed"))  # first: callers that are answered below must find the brick down
+        self.rise(ChildDown(self, "crashed"))  # first: the callers that are failed below must see the brick as down
         self._forget_process()
         self.store.lose(keep, rng or random.Random(0))
 
@@ -115,25 +116,25 @@ class MemoryNode(Leaf):
         locks.close()
 
     def image(self) -> dict[str, Item]:
-        """The whole tree, comparable: {path: (kind, mode, uid, gid, content or target, xattrs, gfid)}."""
+        """Return a comparable snapshot of the tree: {path: (kind, mode, uid, gid, content or target, xattrs, gfid)}."""
         return self.store.image()
 
     def marks(self) -> dict[Gfid, dict[str, tuple[int, ...]]]:
-        """Afr's counters that are not all zero: {gfid: {key: (data, metadata, entry)}}."""
+        """Return the nonzero changelog counters: {gfid: {key: (data, metadata, entry)}}."""
         return self.store.marks()
 
-    # --- finding -----------------------------------------------------------------------------------------------------
+    # --- resolution --------------------------------------------------------------------------------------------------
 
     def _now(self) -> int:
         return self.seams.clock.time_ns()
 
     def _check_up(self) -> None:
-        """ENOTCONN. The next methods repeat this line, as each fop would pay for the call."""
+        """Raise ENOTCONN if the brick is down. The methods below inline this check to save a call per fop."""
         if self.state is not UP:
             raise fail(errno.ENOTCONN, self.name)
 
     def _by_gfid(self, gfid: Gfid) -> Inode:
-        """ESTALE there is no such object; EINVAL the null gfid."""
+        """Return the inode with this gfid. Raises ESTALE if there is none, and EINVAL for the null gfid."""
         if self.state is not UP:
             raise fail(errno.ENOTCONN, self.name)
         inode = self.store.inodes.get(gfid) or self.store.virtual.get(gfid)
@@ -142,13 +143,16 @@ class MemoryNode(Leaf):
         return inode
 
     def _inode_at(self, loc: Loc) -> Inode:
-        """By gfid if the loc has one, else by name."""
+        """Resolve a loc by gfid, or by name if it has no gfid."""
         if loc.gfid == NULL_GFID and loc.name:
             return self._parent(loc).child(loc.name)
         return self._by_gfid(loc.gfid)
 
     def _parent(self, loc: Loc) -> Inode:
-        """The directory of a name. The name is checked too, but need not exist. ENOTDIR; EINVAL EPERM ENAMETOOLONG."""
+        """Return the parent directory of a loc, and validate its name, which need not exist.
+
+        Raises ENOTDIR, or EINVAL, EPERM or ENAMETOOLONG for an invalid name.
+        """
         parent = self._by_gfid(loc.parent)
         if not parent.is_dir:
             raise fail(errno.ENOTDIR, loc.parent)
@@ -156,7 +160,7 @@ class MemoryNode(Leaf):
         return parent
 
     def _inode_of(self, fd: Fd) -> Inode:
-        """An fd that was not opened here is anonymous and stands for the object of its gfid."""
+        """Return the inode of an fd. An fd that was not opened here is anonymous and is resolved by gfid."""
         slot: OpenFile | None = fd.slots.get(self)
         if self.state is not UP:
             raise fail(errno.ENOTCONN, self.name)
@@ -191,32 +195,32 @@ class MemoryNode(Leaf):
         self.store.free(old)
 
     def _check_anonymous(self, call: Call, fd: Fd, inode: Inode, flags: int) -> None:
-        """An fd that was opened here was judged then; an anonymous one is judged at each use. EACCES."""
+        """Raise EACCES if the caller may not use an anonymous fd. An fd opened here was checked at the open."""
         if self not in fd.slots:
             permission.check_anonymous(call, inode, flags)
 
     # --- space -------------------------------------------------------------------------------------------------------
 
     def _room_for(self, pages: int) -> None:
-        """ENOSPC."""
+        """Raise ENOSPC unless this many more pages fit."""
         if (self.store.pages + pages) * PAGE > self.size_limit:
             raise fail(errno.ENOSPC, self.name)
 
     def _room_for_xattrs(self, xattrs: Mapping[str, bytes]) -> None:
-        """`xattrs` are all that one object would have. ENOSPC."""
+        """Raise ENOSPC if `xattrs`, an object's complete set, exceed the per-object limit."""
         limit = self.store.xattr_bytes_max
         if limit is not None and sum(len(key) + len(value) for key, value in xattrs.items()) > limit:
             raise fail(errno.ENOSPC, self.name)
 
     def _grow(self, inode: Inode, offset: int, length: int) -> None:
-        """Take space for the pages that a write adds. ENOSPC."""
+        """Allocate the pages that a write adds. May raise ENOSPC."""
         pages = inode.contents.missing(offset, length)
         if pages:
             self._room_for(pages)
             self.store.pages += pages
 
     def _resize(self, call: Call, inode: Inode, size: int, now: int) -> None:
-        """EISDIR EINVAL no file; EINVAL EFBIG no such size."""
+        """Set a file's size. Raises EISDIR or EINVAL for other types, and EINVAL or EFBIG for an invalid size."""
         if not inode.is_file:
             raise inode.no_file()
         check_offset(size)
@@ -234,14 +238,13 @@ class MemoryNode(Leaf):
         if is_stamped:
             self._stamps.end_write(inode.gfid, inode)
 
-    # --- answers -----------------------------------------------------------------------------------------------------
+    # --- replies -----------------------------------------------------------------------------------------------------
 
     def _changed(self, call: Call, inode: Inode, pre: Iatt) -> ReadyReply[Changed]:
         return ReadyReply(Changed(pre, inode.iatt) if call.attributes else Changed())
 
     def _answers(self, call: Call, inode: Inode, parent: Inode | None = None, name: bytes = b"") -> Xdata | None:
-        """The answers to the keys in the call's xdata about an object. A key that is not known, or has no value, is
-        left out."""
+        """Return the values of the xdata keys that a call requests, omitting unknown keys and absent values."""
         asked = call.xdata
         suspect = self.store.suspect and inode is self.store.root
         if not asked:
@@ -275,7 +278,7 @@ class MemoryNode(Leaf):
 
 
 def shown(call: Call, inode: Inode, xattrs: dict[str, bytes], by_name: bool = False) -> dict[str, bytes]:
-    """Those of an object's xattrs that the caller may see."""
+    """Return the subset of `xattrs` that the caller may see."""
     if permission.exempt(call):
         return xattrs
     return {key: value for key, value in xattrs.items() if permission.shows_xattr(call, inode, key, by_name)}

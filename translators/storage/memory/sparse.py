@@ -1,4 +1,4 @@
-"""The contents of a file in memory: pages that were written, and holes that read as zeros."""
+"""Sparse in-memory file contents: written pages, and holes that read as zeros."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ import errno
 from volgraph.graph import fail
 
 PAGE = 4096
-"""Bytes. Holes begin and end at a page, as on most file systems."""
+"""The page size in bytes. Holes are page-aligned, as on most file systems."""
 FILE_BYTES_MAX = 1 << 44
-"""The largest file, as on ext4."""
+"""The maximum file size, as on ext4."""
 
 
 def check_range(offset: int, length: int, least: int = 0) -> None:
-    """EINVAL a negative offset, or a length below `least`; EFBIG the range ends behind the largest file."""
+    """Raise EINVAL for a negative offset or a length below `least`, and EFBIG beyond the maximum file size."""
     if offset < 0 or length < least:
         raise fail(errno.EINVAL, offset)
     if offset + length > FILE_BYTES_MAX:
@@ -21,8 +21,11 @@ def check_range(offset: int, length: int, least: int = 0) -> None:
 
 
 class SparseBytes:
-    """A page is never changed but replaced, so that copies share their pages. It may be shorter than `PAGE`: the rest
-    reads as zeros."""
+    """A sparse byte array.
+
+    Pages are replaced rather than modified, so copies can share them. A page may be shorter than `PAGE`, and the
+    remainder reads as zeros.
+    """
 
     __slots__ = ("pages", "size")
 
@@ -37,7 +40,7 @@ class SparseBytes:
         return twin
 
     def read(self, offset: int, size: int) -> bytes:
-        """`size` bytes from `offset`, or fewer at the end of the file."""
+        """Return `size` bytes from `offset`, or fewer at the end of the file."""
         size = min(size, self.size - offset)
         if size <= 0:
             return b""
@@ -50,7 +53,7 @@ class SparseBytes:
         return whole[start : start + size]
 
     def missing(self, offset: int, size: int) -> int:
-        """The number of pages that a write would add."""
+        """Return the number of pages that a write would add."""
         pages = self.pages
         return sum(1 for page in _touched(offset, size) if page not in pages)
 
@@ -82,7 +85,7 @@ class SparseBytes:
         return [(page, piece) for page, piece in sorted(self.pages.items()) if piece]
 
     def extend(self, size: int) -> None:
-        """Grow to at least `size`, with a hole."""
+        """Extend the file to at least `size` with a hole."""
         self.size = max(self.size, size)
 
     def resize(self, size: int) -> None:
@@ -91,7 +94,7 @@ class SparseBytes:
         self.size = size
 
     def _cut(self, size: int) -> None:
-        """Drop all bytes from `size` on: if the file grows again, they must read as zeros."""
+        """Drop all bytes from `size` onwards, so that they read as zeros if the file grows again."""
         last, keep = divmod(size, PAGE)
         for page in [page for page in self.pages if page > last or (page == last and not keep)]:
             del self.pages[page]
@@ -99,7 +102,7 @@ class SparseBytes:
             self.pages[last] = self.pages[last][:keep]
 
     def punch(self, offset: int, length: int) -> None:
-        """Make a hole. Whole pages are dropped, the rest is zeroed. The size stays."""
+        """Punch a hole without changing the size. Whole pages are dropped, and partial pages are zeroed."""
         end = min(offset + length, self.size)
         if end <= offset:
             return
@@ -111,18 +114,18 @@ class SparseBytes:
                 self._put(page, start, bytes(stop - start))
 
     def reserve(self, offset: int, length: int) -> None:
-        """Give each page of the range space, with zeros where there was a hole. The size stays."""
+        """Allocate every page in the range without changing the size. Holes become zeros."""
         for page in _touched(offset, length):
             self.pages.setdefault(page, b"")
 
     def zero(self, offset: int, length: int) -> None:
-        """Write zeros that take space. The file grows if the range ends behind it."""
+        """Zero and allocate a range, extending the file if necessary."""
         self.punch(offset, length)
         self.reserve(offset, length)
         self.size = max(self.size, offset + length)
 
     def next_data(self, offset: int) -> int | None:
-        """The first byte from `offset` on that is not in a hole. None if only a hole follows."""
+        """Return the first offset at or after `offset` that is not in a hole, or None if only a hole follows."""
         page = offset // PAGE
         if page in self.pages:
             return offset
@@ -130,7 +133,7 @@ class SparseBytes:
         return None if later is None or later * PAGE >= self.size else later * PAGE
 
     def next_hole(self, offset: int) -> int:
-        """The first byte from `offset` on that is in a hole. The end of the file counts as a hole."""
+        """Return the first offset at or after `offset` that is in a hole. The end of the file counts as a hole."""
         page = offset // PAGE
         if page not in self.pages:
             return offset

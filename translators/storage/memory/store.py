@@ -1,6 +1,6 @@
-"""`MemoryStore`: the contents of a brick in memory, with the state that survives a loss of power, and the heal index.
+"""The contents of a memory brick, including its durable state and its heal index.
 
-A store outlives the node that works on it, as a disk outlives a process.
+A store outlives the node that uses it, as a disk outlives a process.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .missed_record import RecordInMemory
 from .sparse import PAGE, SparseBytes
 
 INTERNAL_XATTRS = (AFR_PREFIX, "trusted.gfid", "trusted.glusterfs.", "trusted.volgraph.disk")
-"""Xattrs that begin so are volgraph's own. An image of the tree leaves them out, as no user stored them."""
+"""The prefixes of volgraph's internal xattrs. An image of the tree omits them, because no user stored them."""
 
 KINDS = {
     mode_bits.S_IFREG: "file",
@@ -37,7 +37,7 @@ KINDS = {
 
 
 class Item(NamedTuple):
-    """One name of an image. `content` is the bytes of a file or the target of a symlink, and empty for the rest."""
+    """One entry of an image. `content` is a file's data or a symlink's target, and is empty for other types."""
 
     kind: str
     mode: int
@@ -49,11 +49,11 @@ class Item(NamedTuple):
 
 
 class MemoryStore:
-    """A tree of inodes. `pages` counts the space that is taken, in units of `PAGE` bytes.
+    """A tree of inodes. `pages` is the space in use, in units of `PAGE` bytes.
 
-    With a `journal` the store remembers every change that is not synced, so that a crash can lose some of them. Without
-    one, a crash loses all or none. `xattr_bytes_max` limits the xattrs of one object, `faults` says which calls fail.
-    While the store is `lying`, fsync does nothing, and answers as if it had synced.
+    With `journal`, the store tracks every unsynced change, so that a crash can lose some of them. Without it, a crash
+    loses all or none. `xattr_bytes_max` limits the xattrs of each object, and `faults` selects calls that fail. While
+    `lying` is true, fsync reports success without syncing.
     """
 
     def __init__(
@@ -64,29 +64,31 @@ class MemoryStore:
         self.faults = faults
         self.lying = False
         self.suspect = False
-        """True after a loss of power, until the healer says that the missing changes are healed."""
+        """True after a power loss, until the healer reports that the lost changes have been healed."""
         self.root = Inode(ROOT_GFID, Stat(mode_bits.S_IFDIR | 0o755, 2, os.geteuid(), os.getegid(), st_size=PAGE))
         self.root.pin()
         self.inodes: dict[Gfid, Inode] = {ROOT_GFID: self.root}
         self.unlinked: dict[Gfid, Inode] = {}
-        """Objects without a name that are still open."""
+        """Unlinked objects that are still open."""
         self.pages = 0
         self.index: dict[str, dict[Gfid, int]] = {index: {} for index in (*INDEXES, ENTRY_CHANGES)}
-        """For each heal index: the objects that it lists, each with its place in the listing."""
+        """For each heal index, the listed objects and their readdir positions."""
         self.missed = RecordInMemory()
-        """The changes that other copies missed. The record survives a loss of power, as it is written before the marks
-        that it explains."""
+        """The journal of changes that other replicas missed.
+
+        It survives a power loss, because it is written before the counters that it explains.
+        """
         self.last_equal = LastEqualInMemory()
-        """How each file looked when all copies were last known to be equal."""
+        """The baselines: each file's stat signature when all replicas were last known to be equal."""
         self._next_place = 1
         virtual = Stat(mode_bits.S_IFDIR | 0o700, 2, st_size=PAGE)
         self.virtual = {gfid: Inode(gfid, virtual) for gfid in INDEX_OF_GFID}
-        """Directories through which callers read the heal indexes. They are no part of the tree."""
+        """The virtual directories through which callers read the heal indexes. They are not part of the tree."""
 
     # --- changes -----------------------------------------------------------------------------------------------------
 
     def add(self, parent: Inode, name: bytes, inode: Inode, now_ns: int) -> None:
-        """Put a new object into the tree. The object is durable as soon as its name is, but its contents are not."""
+        """Add a new object to the tree. The object is durable as soon as its name is, but its contents are not."""
         inode.pin()
         self.inodes[inode.gfid] = inode
         parent.put(name, inode)
@@ -99,8 +101,10 @@ class MemoryStore:
             self.list_marks(inode)
 
     def take_away(self, parent: Inode, name: bytes, now_ns: int, *, replaced: bool = False) -> None:
-        """Remove a name. With its last name the object goes too, unless an fd is open. `replaced`: as part of a
-        rename."""
+        """Remove a name. Removing the last one frees the object, unless it is open.
+
+        `replaced` means that the removal is part of a rename, which the caller journals.
+        """
         inode = parent.drop(name)
         if not replaced:
             self.renamed([(parent, name, inode)], ())
@@ -120,14 +124,14 @@ class MemoryStore:
             self.free(inode)
 
     def free(self, inode: Inode) -> None:
-        """Give back the space of an object that has neither a name nor an open fd."""
+        """Free the space of an object if it has neither a name nor an open fd."""
         if not inode.st.st_nlink and not inode.open_fds:
             self.pages -= len(inode.contents.pages)
             if self.unlinked.get(inode.gfid) is inode:
                 del self.unlinked[inode.gfid]
 
     def list_marks(self, inode: Inode) -> None:
-        """Bring the heal index in line with an object's xattrs."""
+        """Update the heal index to match an object's xattrs."""
         wanted = marked(inode.xattrs) if inode.gfid in self.inodes else ()
         for index, listed in self.index.items():
             if index not in wanted:
@@ -137,7 +141,7 @@ class MemoryStore:
                 self._next_place += 1
 
     def change(self, inode: Inode, how: Callable[..., None], *args: Any) -> None:
-        """Change the contents of a file by `how(contents, *args)`."""
+        """Change a file's contents by calling `how(contents, *args)`."""
         how(inode.contents, *args)
         if self.journal is not None:
             self.journal.add(Contents(inode, how, args))
@@ -149,27 +153,30 @@ class MemoryStore:
             self.change(inode, SparseBytes.write, offset, bytes(data))
 
     def described(self, inode: Inode) -> None:
-        """To call after a change of an object's attributes or xattrs."""
+        """Journal an object's attributes and xattrs. Call this after changing either."""
         if self.journal is not None:
             self.journal.add(Block(inode, inode.st, inode.xattrs.copy()))
 
     def renamed(self, gone: Sequence[Place], come: Sequence[Place]) -> None:
-        """To call after names have gone and come in one change."""
+        """Journal the entries that one atomic change has removed and added."""
         if self.journal is not None:
             self.journal.add(Names(gone, come))
 
-    # --- to the disk -------------------------------------------------------------------------------------------------
+    # --- syncing -----------------------------------------------------------------------------------------------------
 
     def sync(self, inode: Inode) -> None:
-        """fsync of a file: its contents, size, attributes and xattrs."""
+        """Implement fsync: make a file's contents, size, attributes and xattrs durable."""
         if not self.lying:
             inode.pin()
             self._cannot_be_lost([inode])
 
     def sync_names(self, directory: Inode) -> None:
-        """fsyncdir. Two directories between which an object was moved are pinned together: otherwise a loss of power
-        could leave the object in both, or in none. The directories above them are pinned too, if their names are not
-        durable yet, as the moved object would be lost with them."""
+        """Implement fsyncdir.
+
+        Two directories between which an object was moved are pinned together; otherwise a power loss could leave the
+        object in both or in neither. If their own names are not durable yet, their ancestors are pinned too, because
+        the moved object would be lost with them.
+        """
         if self.lying:
             return
         pinned: list[Inode] = []
@@ -188,17 +195,17 @@ class MemoryStore:
         if self.journal is not None:
             self.journal.synced(pinned)
 
-    # --- the end of a process, and of the power ----------------------------------------------------------------------
+    # --- process crashes and power loss ------------------------------------------------------------------------------
 
     def forget_fds(self) -> None:
-        """The process is gone, and with it all objects that had no name but an open fd."""
+        """Simulate a process exit: close all fds, which frees the unlinked objects."""
         for inode in self.inodes.values():
             inode.open_fds = 0
         self.unlinked.clear()
         self._recount()
 
     def lose(self, keep: Keep, rng: random.Random) -> None:
-        """The power is gone. `keep` and the seed of `rng` say which of the changes that were not synced are left."""
+        """Simulate a power loss. `keep` and `rng` determine which unsynced changes survive."""
         if keep == "all":
             return
         if self.journal is not None:
@@ -213,8 +220,10 @@ class MemoryStore:
         self.suspect = True
 
     def flip_bit(self, rng: random.Random, gfid: Gfid | None = None) -> tuple[Gfid, int] | None:
-        """Flip one bit of a random file, or of the given one, as a bad disk does. Returns the file and the offset of
-        the byte, or None if no file holds data."""
+        """Flip one bit in the given file or a random one, as a failing disk might.
+
+        Return the gfid and the byte offset, or None if no such file holds data.
+        """
         files = [inode for _, inode in self.walk() if inode.is_file and inode.contents.stored]
         files = [inode for inode in files if gfid in (None, inode.gfid)]
         if not files:
@@ -229,7 +238,7 @@ class MemoryStore:
         return inode.gfid, page * PAGE + at
 
     def _fall_back(self) -> None:
-        """Bring every inode back to its durable state, and count links, lists and space anew."""
+        """Revert every inode to its durable state, and recompute link counts, heal indexes and space."""
         self.root.restore()
         self.unlinked.clear()
         self.inodes = {ROOT_GFID: self.root}
@@ -263,7 +272,7 @@ class MemoryStore:
     # --- for tests ---------------------------------------------------------------------------------------------------
 
     def walk(self) -> Iterator[tuple[str, Inode]]:
-        """Every name as a path, from the root down. A directory comes before the names in it."""
+        """Yield the path and inode of every name, from the root down. A directory precedes its entries."""
         rest = [("/", self.root)]
         while rest:
             path, inode = rest.pop()
@@ -272,11 +281,11 @@ class MemoryStore:
             rest += [(before + os.fsdecode(name), each) for name, each in sorted(inode.names.items(), reverse=True)]
 
     def image(self) -> dict[str, Item]:
-        """The whole tree without times and internal xattrs, so that two trees can be compared."""
+        """Return a snapshot of the tree without times or internal xattrs, so that two trees can be compared."""
         return {path: _item(inode) for path, inode in self.walk()}
 
     def marks(self) -> dict[Gfid, dict[str, tuple[int, ...]]]:
-        """The counters of afr that are not all zero, by object and key, each as (data, metadata, entry)."""
+        """Return the nonzero changelog counters by gfid and key, each as (data, metadata, entry)."""
         found: dict[Gfid, dict[str, tuple[int, ...]]] = {}
         for gfid, inode in self.inodes.items():
             for key, value in inode.xattrs.items():

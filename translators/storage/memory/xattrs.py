@@ -1,4 +1,4 @@
-"""storage/memory: extended attributes, and the counters of replication among them."""
+"""The xattr fops of storage/memory, including xattrop on the changelog counters."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def _get(node: MemoryNode, call: Call, inode: Inode, name: str | None) -> ReadyR
     if is_meant(call, inode.gfid, name):
         return ReadyReply(Xattrs({name: node.store.missed.answer(call)}))
     if name == LAST_EQUAL_KEY and inode.is_file and permission.exempt(call):
-        if node.store.last_equal.is_current(inode.gfid, inode.st):  # a healer does not store such a row again
+        if node.store.last_equal.is_current(inode.gfid, inode.st):  # a healer does not store a current baseline again
             node._stamps.accept(call, inode.gfid, inode)
         return ReadyReply(Xattrs({name: node.store.last_equal.answer(inode.gfid, inode.st, node._now())}))
     if name not in inode.xattrs:
@@ -60,7 +60,7 @@ def _get(node: MemoryNode, call: Call, inode: Inode, name: str | None) -> ReadyR
 
 
 def _path_of(inode: Inode) -> bytes | None:
-    """Where a directory is, from the root of the brick. None for anything else."""
+    """Return a directory's path from the brick root, or None for any other type."""
     if not inode.is_dir:
         return None
     names: list[bytes] = []
@@ -140,7 +140,7 @@ def _remove(node: MemoryNode, call: Call, inode: Inode, name: str) -> ReadyReply
     return ReadyReply(Acknowledged())
 
 
-# --- counting --------------------------------------------------------------------------------------------------------
+# --- xattrop ---------------------------------------------------------------------------------------------------------
 
 
 def xattrop(
@@ -158,7 +158,7 @@ def fxattrop(
 def _join(
     node: MemoryNode, call: Call, inode: Inode, kind: XattropKind, values: Mapping[str, bytes]
 ) -> ReadyReply[Xattrs]:
-    """Change all keys or none: nothing is stored before every sum is known."""
+    """Apply an xattrop atomically: nothing is stored until every new value has been computed."""
     if call.uid:
         permission.check_xattrop(call, inode, values)
     node.mirrors.observe(call, values)
@@ -180,11 +180,14 @@ def _join(
     return ReadyReply(Xattrs(answer, pre, post, answers))
 
 
-# --- what they share -------------------------------------------------------------------------------------------------
+# --- helpers ---------------------------------------------------------------------------------------------------------
 
 
 def _check(node: MemoryNode, inode: Inode, values: Mapping[str, bytes]) -> None:
-    """Can the object have these? EPERM a heal index has none; ENOSPC; the rest as in `check_xattrs`."""
+    """Check that the object can take these xattrs.
+
+    Raises EPERM for a heal index, which has none, ENOSPC, and the errors of `check_xattrs`.
+    """
     if inode.gfid in node.store.virtual:
         raise fail(errno.EPERM, inode.gfid)
     check_xattrs(values)
@@ -205,8 +208,11 @@ def _store(node: MemoryNode, inode: Inode, values: Mapping[str, bytes]) -> None:
 
 
 def _check_acls(inode: Inode, values: Mapping[str, bytes]) -> None:
-    """EINVAL no valid list; EOPNOTSUPP a list of another version, or on a symlink; EACCES a default list is for
-    directories."""
+    """Validate new ACLs.
+
+    Raises EINVAL if one is invalid, EOPNOTSUPP for an unknown version or on a symlink, and EACCES for a default ACL on
+    anything but a directory.
+    """
     if inode.is_symlink:
         raise fail(errno.EOPNOTSUPP, inode.gfid)
     for key in (acls.ACCESS, acls.DEFAULT):
@@ -217,7 +223,7 @@ def _check_acls(inode: Inode, values: Mapping[str, bytes]) -> None:
 
 
 def _settle_acls(inode: Inode) -> None:
-    """After new lists were stored: bring the mode in line with them, and drop empty ones."""
+    """Update the mode to match newly stored ACLs, and drop empty ones."""
     for key in (acls.ACCESS, acls.DEFAULT):
         entries = acls.parse(inode.xattrs[key]) if key in inode.xattrs else []
         if not entries:
