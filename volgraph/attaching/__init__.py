@@ -1,18 +1,20 @@
-"""Several programs on one local mirror.
+"""Sharing one local volume between several processes.
 
-The first program that opens it owns its disks, and opens a door: a unix socket beside each brick. The next one finds
-the disks taken, goes through the door, and is a client of the owner's volume, with the rights of its own user.
+The first process to open the volume owns its bricks and listens on a control socket (the "door") beside each one. A
+later process finds the bricks locked, connects to that socket, and becomes a client of the owner's volume, with the
+permissions of its own user.
 
-    taking        at the start: own the disks, or attach to the program that has them
-    description   is it the same volume? `plugin_code` and `plugin_settings` tell that of classes from outside volgraph
-    door          the owner's side: clients, and questions about the volume
-    attached      the client's side, a node in the place of the whole graph
-    outliving     calls that wait for the next owner
-    next_owner    who that is: `volgraph keep`, which one of the clients starts
-    owners_volume the questions that an attached program asks: status, heal and the like
-    asking        how one question travels
-    answers       the work that each question takes, done by the owner
-    report_json   what a heal has done, as JSON
+    taking          acquire the bricks at startup, or attach to their owner
+    description     fingerprints that show whether two processes have the same volume
+                    (`plugin_code` and `plugin_settings` for third-party classes)
+    door            the owner's control sockets
+    attached        the client node, which replaces the whole graph
+    outliving       failover: calls wait for the next owner
+    next_owner      starting a successor, `volgraph keep`
+    owners_volume   control requests of an attached process: status, heal and so on
+    asking          the RPC client for those requests
+    answers         the owner's handlers for them
+    report_json     JSON encoding of heal and migration reports
 """
 
 from .owners_volume import owner_of, state_of

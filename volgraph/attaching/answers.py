@@ -1,5 +1,4 @@
-"""What the owner of a volume answers: each question with its work, and with the answer as a JSON value. `owners_volume`
-asks them."""
+"""The owner's handlers for the control requests that `OwnersVolume` sends. Each returns a JSON value."""
 
 from __future__ import annotations
 
@@ -33,7 +32,7 @@ async def _volume(volume: Volume, arguments: Mapping[str, Any], progress: Progre
 
 
 async def _status(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
-    """Of the part that the program has opened; of the servers above the volume, too, if it has opened all of it."""
+    """Return the status of the subvolume that the client opened. For the whole volume, include servers above it."""
     top = volume.graph.top
     part = arguments["volume"]
     return node_as_json(await asked(top if part == exported_volume(top).name else volume.graph.node(part)))
@@ -48,7 +47,7 @@ async def _heal(volume: Volume, arguments: Mapping[str, Any], progress: Progress
 
 
 async def _accept(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
-    anyway = arguments.get("anyway", True)  # an older command does not say it
+    anyway = arguments.get("anyway", True)  # older clients omit it
     return report_as_json(await accept(volume.graph, arguments["name"], arguments["join"], anyway))
 
 
@@ -76,13 +75,13 @@ async def _undo_drain(volume: Volume, arguments: Mapping[str, Any], progress: Pr
 
 
 async def _balance(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
-    knows_copies = "fewer_copies" in arguments  # an older program does not, and reads no number of them
+    knows_copies = "fewer_copies" in arguments  # older clients omit it and cannot parse a count of copies
     moved = await balance(volume.graph, _at_intervals(volume, progress), arguments.get("fewer_copies", False))
     return moved_as_json(moved, with_copies=knows_copies)
 
 
 def _at_intervals(volume: Volume, progress: Progress) -> Callable[[Moved], None]:
-    """A mover tells of every piece that it has copied: more than anybody can read."""
+    """Return a callback that forwards progress at most every `PROGRESS_SECONDS`, not for every chunk copied."""
     next_at = 0.0
 
     def step(moved: Moved) -> None:
@@ -114,10 +113,10 @@ async def _advice(volume: Volume, arguments: Mapping[str, Any], progress: Progre
 
 
 def stale_replicas(mirrors: Iterable[Afr]) -> dict[str, dict[str, list[str]]]:
-    """By mirror and stale replica, the replicas that have the changes it missed.
+    """Map each mirror and stale replica to the replicas that have the changes it missed.
 
     Only those replicas journal that fact. If they are offline when the next owner starts, only the clients of this
-    one can pass it on.
+    owner can pass it on.
     """
     return {afr.name: stale for afr in mirrors if (stale := afr.stale_replicas)}
 
@@ -131,7 +130,7 @@ async def _inherit_stale(volume: Volume, arguments: Mapping[str, Any], progress:
 
 
 async def _make_way(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
-    """A program that stays wants the disks. One that was started for its clients ends then."""
+    """Release the bricks to a long-running process, if this one was only started as a successor."""
     from ..keeping.idle import make_way
 
     make_way(volume.graph)

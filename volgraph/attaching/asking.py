@@ -1,7 +1,7 @@
-"""A question to the program that owns the disks, over a connection of its own: text and JSON, no file operations.
+"""RPC client for control requests to the owner of the bricks.
 
-The owner answers a question with any number of callbacks, and then with the reply. The program that asks may
-close the connection at any time: that ends the work on the answer.
+Each request uses its own connection and carries JSON, not fops. The owner sends any number of callbacks, then the
+reply. The client may close the connection at any time, which cancels the request.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from .door import path_elsewhere, socket_of, waits_for_server
 T = TypeVar("T")
 
 PROGRAM, VERSION, ASK = 0x766F6C67, 1, 1
-"""The program that only a door speaks, and its only procedure."""
+"""The RPC program that only the control socket serves, its version, and its only procedure."""
 PROGRESS, PART = 1001, 1002
-"""Callbacks: a step of the work, and the next part of an answer that is too long for one message."""
+"""Callbacks: a progress report, and the next chunk of a reply that is too long for one message."""
 STALE = 1003
 """Callback to an attached client: the stale replicas, as JSON (see `answers.stale_replicas`)."""
 PART_BYTES = 1 << 20
@@ -39,12 +39,14 @@ CONNECT_SECONDS = 5.0
 Progress: TypeAlias = Callable[[Any], object]
 
 NO_DOOR = frozenset((errno.ENOENT, errno.ECONNREFUSED, errno.ECONNRESET, errno.ENOTDIR))
-"""Errors that say that the owner of a disk has not opened its door yet, or is gone."""
+"""Errors that mean the owner is not listening yet, or has exited."""
 
 
 async def connect_to_door(seams: Seams, directories: Sequence[str], calls: Calls) -> None:
-    """Connect to the first door that answers. EACCES: the process there belongs to another user.
-    ECONNREFUSED: no door answers."""
+    """Connect to the first control socket that accepts.
+
+    Raise EACCES if the listener belongs to an untrusted user, and ECONNREFUSED if no socket accepts.
+    """
     for directory in directories:
         for door in _doors_of(directory):
             try:
@@ -60,11 +62,11 @@ async def connect_to_door(seams: Seams, directories: Sequence[str], calls: Calls
 
 
 def _doors_of(directory: str) -> Iterator[AbstractContextManager[str]]:
-    """The paths at which the owner of a brick may have its door."""
+    """Yield a context manager for each path at which the brick's owner may be listening."""
     users = {os.geteuid()}
     if not waits_for_server(directory):
         yield socket_of(directory)
-        if os.geteuid() == 0:  # only root can enter the folder of another user
+        if os.geteuid() == 0:  # only root can enter another user's directory
             users.add(_user_of(directory))
     for user in sorted(users):
         yield nullcontext(path_elsewhere(directory, user))
@@ -78,7 +80,7 @@ def _user_of(directory: str) -> int:
 
 
 def _check_owner(directory: str, process: Peer | None) -> None:
-    """Only root, this user, and the user to whom the brick belongs may answer: another one could show false files."""
+    """Raise EACCES unless the peer runs as root, this user or the brick's user. Others could serve forged files."""
     trusted = {0, os.geteuid()} | (set() if waits_for_server(directory) else {_user_of(directory)})
     if process is None or process.uid not in trusted:
         raise fail(errno.EACCES, f"brick {directory}: a process of another user answers for it")
@@ -91,7 +93,11 @@ async def ask(
     arguments: Mapping[str, Any] | None = None,
     progress: Progress | None = None,
 ) -> Any:
-    """The owner's answer, as a JSON value. OSError: the owner's own error; ENOTCONN: it has ended meanwhile."""
+    """Send a request to the owner and return its reply as a JSON value.
+
+    An `OSError` in the owner is raised again here. Raise ENOTCONN if the owner exits during the request, EPROTO if the
+    reply is malformed, and ETIMEDOUT if connecting times out.
+    """
     asker = _Asker(progress)
     calls = Calls(asker, seams.clock.monotonic, 0, 0)
     asker.calls = calls
@@ -118,7 +124,7 @@ async def ask(
 
 
 def read(value_of: Callable[[Any], T], told: Any) -> T:
-    """What the owner has told, as a value of this program. EPROTO: it cannot be read."""
+    """Decode a reply with `value_of`. Raise EPROTO if it is malformed."""
     try:
         return value_of(told)
     except (ValueError, TypeError, KeyError, AttributeError, IndexError) as error:
@@ -126,14 +132,14 @@ def read(value_of: Callable[[Any], T], told: Any) -> T:
 
 
 class _Asker:
-    """The owner of the connection."""
+    """Receives the callbacks of one request."""
 
     name = "the program that has the disks"
 
     def __init__(self, progress: Progress | None) -> None:
         self.parts: list[bytes] = []
         self.failed: Exception | None = None
-        """What `progress` has raised. It ends the work, as it would in one process."""
+        """The exception raised by `progress`. It aborts the request, as it would within one process."""
         self._progress = progress
         self.calls: Calls | None = None
 

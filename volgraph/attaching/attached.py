@@ -1,4 +1,4 @@
-"""The volume of another program on this machine, as one node that stands for the whole graph."""
+"""A client node that stands for the whole graph of another process on this machine."""
 
 from __future__ import annotations
 
@@ -30,29 +30,32 @@ log = logging.getLogger("volgraph")
 
 LOOK_AGAIN_SECONDS = 0.2
 SILENT_SECONDS = 3.0
-"""A client that has waited so long for an answer says why."""
+"""A client that has waited this long for a reply logs the likely cause."""
 ANSWER_SECONDS_MAX = 1800.0
-"""Then a call fails, as one to a server does. A slow disk may need many minutes for one fsync."""
+"""The timeout of a call. It is long because a slow disk may need many minutes for one fsync."""
 
 
 @attrs.define(eq=False, repr=False)
 class Attached(Client):
-    """`protocol/client` over the door of the owner. The owner is alive as long as the connection is: however long it
-    keeps silent, no other program can have its disks."""
+    """A `protocol/client` connected to the owner's control socket.
+
+    There is no ping timeout. The owner is alive as long as the connection is, and no other process can acquire its
+    bricks, however long it is silent.
+    """
 
     bricks: dict[str, str] = attrs.field(init=False, factory=dict)
-    """Their directories, by name: the doors are there."""
+    """Brick directories by name. The control sockets are found through them."""
     description: Description = attrs.field(init=False, default=())
     whole: str = attrs.field(init=False, default="")
-    """The top of the owner's volume. This program may have opened only a part of it, such as one copy of a mirror."""
+    """The name of the owner's top volume. This process may have opened only a subvolume, such as one replica."""
     copies: Mapping[str, Any] = attrs.field(init=False, factory=dict)
-    """What the owner has told of its copies with its last answer."""
+    """The replica states, as the owner last reported them."""
     _stale: Any = attrs.field(init=False, default=None)
     """The stale replicas, as the last owner reported them. The next owner gets them before any fop."""
 
     @classmethod
     def of(cls, graph: Graph, pid: str) -> Attached:
-        """A client of the volume that process `pid` has, and that this graph would have been."""
+        """Create a client for the volume owned by process `pid`, to be used instead of `graph`."""
         top = exported_volume(graph.top)
         node = cls(
             "owner",
@@ -67,12 +70,12 @@ class Attached(Client):
 
     @property
     def connection(self) -> Calls | None:
-        """The connection that carries file operations, while there is one."""
+        """The connection that carries fops, or None."""
         return self._ready
 
     @property
     def has_owner(self) -> bool:
-        """A program has the disks, and this one is attached to it. The volume there may be down."""
+        """Whether this client is attached to an owner. The owner's volume may still be down."""
         return self._attached is not None
 
     @property
@@ -86,14 +89,14 @@ class Attached(Client):
 
     @property
     def pid(self) -> int:
-        """The owner's process. 0: there is none, or it is in another container."""
+        """The owner's pid, or 0 if there is no owner or it is in another container."""
         process = None if self._ready is None or self._ready.connection is None else self._ready.connection.process
         return 0 if process is None else process.pid
 
     @property
     def way_back(self) -> str:
         pid = self.remote_host.removeprefix("pid-")
-        if self.has_owner:  # it answers, and its volume is down
+        if self.has_owner:  # the owner responds, but its volume is down
             from volgraph.translators.storage.posix.missing import way_back_of
 
             away = [each for each in self.bricks.values() if not waits_for_server(each) and not os.path.isdir(each)]
@@ -116,8 +119,10 @@ class Attached(Client):
             self._stale = json.loads(bytes(reader.rest()))
 
     async def _say_why_silent(self) -> None:
-        """A person who has stopped the owner, by Ctrl-Z for example, may not know that other programs wait for it. Each
-        reason is told once for each owner."""
+        """Log why the owner does not respond, once per owner and reason.
+
+        A user who suspended the owner, with Ctrl-Z for example, may not know that other processes are waiting for it.
+        """
         told = set[tuple[int, str]]()
         while True:
             await self.seams.clock.sleep(SILENT_SECONDS)
@@ -129,7 +134,7 @@ class Attached(Client):
                 log.warning("%s waits for pid %d, which has the disks: %s", self.remote_subvolume, pid, why)
 
     async def _reach_server(self) -> Calls:
-        """The next owner may have another volume, as each one reads the spec for itself."""
+        """Connect to the current owner. Raise EBUSY if its volume differs, since each owner reads its own spec."""
         there = await self.ask("volume")
         if what := difference(self.description, there):
             raise fail(errno.EBUSY, f"the disks are in use with another spec: {what}")

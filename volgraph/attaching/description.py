@@ -1,4 +1,4 @@
-"""A volume as two programs compare it: is it the same one, though each has read a spec of its own?"""
+"""Volume fingerprints, by which two processes check that their specs describe the same volume."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from .plugin_code import code_of
 from .plugin_settings import FOLDER_KEY, plugin_options, settings_of
 
 Description: TypeAlias = Sequence[Mapping[str, Any]]
-"""Every node, children first, as JSON values."""
+"""One JSON object per node, children first."""
 
 NOT_COMPARED = frozenset(("self-heal-daemon",))
-"""Options that say what a program does beside its work, and nothing of the volume."""
+"""Options that control a process's background work and do not define the volume."""
 OF_THE_CLUSTER = frozenset(("bricks",))
-"""Options that follow a GlusterFS cluster when it changes, as the nodes below do."""
+"""Options that track a GlusterFS cluster as it changes, like the nodes below it."""
 
 
 def described(top: Translator) -> Description:
@@ -45,8 +45,11 @@ def _node(node: Translator) -> Mapping[str, Any]:
 
 
 def _folder(directory: str) -> Sequence[Any]:
-    """Path, device and inode. A disk that is lost, or was replaced, keeps its path; one that is mounted twice has one
-    inode. A disk that may hang is not looked at."""
+    """Return the path, device and inode of a brick directory.
+
+    A lost or replaced disk keeps its path, and a disk that is mounted twice keeps its inode. A disk that may hang is
+    not accessed.
+    """
     if waits_for_server(directory):
         return [os.path.abspath(directory), 0, 0]
     path = os.path.realpath(directory)
@@ -58,9 +61,11 @@ def _folder(directory: str) -> Sequence[Any]:
 
 
 def difference(here: Description, there: Any) -> str:
-    """The first difference between the volume of this program and the owner's, from the top down; "" if there is none.
-    A part of the owner's volume is no other volume: the owner lets others read it. EPROTO: what the owner has told
-    cannot be read."""
+    """Describe the first difference from the owner's volume, top down, or return "" if there is none.
+
+    A subvolume of the owner's volume counts as the same, because the owner serves it read-only. Raise EPROTO if the
+    owner's fingerprint is malformed.
+    """
     return read(lambda told: _first_difference(here, told), there)
 
 
@@ -88,7 +93,7 @@ def _difference(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str:
         here, there = (options.get(key, "its default") for options in (ours["options"], theirs["options"]))
         if here != there:
             return f"has {key} {there} there, {here} here"
-    settings = theirs.get("settings", {})  # an earlier version tells none
+    settings = theirs.get("settings", {})  # older versions send none
     for name in sorted({*ours["settings"], *settings}):
         if ours["settings"].get(name) != settings.get(name):
             return f"has another value of {name} there than here"

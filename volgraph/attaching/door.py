@@ -1,6 +1,6 @@
-"""The owner's door: a socket beside each of its bricks, where other programs of this machine come in.
+"""The owner's control sockets: one beside each brick, for other processes on this machine.
 
-A program that is alone pays for the sockets only. What serves clients is loaded when the first one comes.
+A process without clients pays only for the sockets. The server code is imported when the first client connects.
 """
 
 from __future__ import annotations
@@ -30,13 +30,12 @@ if TYPE_CHECKING:
 log = logging.getLogger("volgraph")
 
 HEAL_SECONDS = 5.0
-"""How long other programs wait for the heal of what a killed owner has left behind. A long file may take longer: it is
-healed beside them."""
+"""How long clients wait for crash recovery after an owner was killed. Longer heals continue while they are served."""
 
 
 @contextmanager
 def socket_of(directory: str) -> Iterator[str]:
-    """The path of a brick's door. It goes through a descriptor, as the path of a socket has 107 bytes at most."""
+    """Yield the path of a brick's control socket. It goes through /proc, as socket paths are limited to 107 bytes."""
     folder = os.open(os.path.join(directory, FOLDER), os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         yield f"/proc/self/fd/{folder}/{os.fsdecode(SOCKET_NAME)}"
@@ -45,36 +44,38 @@ def socket_of(directory: str) -> Iterator[str]:
 
 
 def waits_for_server(directory: str) -> bool:
-    """Whether a brick is on a disk that may hang, such as NFS. Whatever others ask or do at a door must not touch it:
-    the program of the owner would hang, and theirs."""
+    """Return whether a brick is on a file system that may hang, such as NFS.
+
+    Serving the control socket must never access such a brick: the owner would hang, and its clients with it.
+    """
     return may_hang(Disk(), directory)
 
 
 def path_elsewhere(directory: str, uid: int) -> str:
-    """The door of a brick whose disk may hang, or knows no sockets, as exFAT: in a folder of the owner's user."""
+    """Return the socket path, in a per-user directory, for a brick that may hang or has no sockets (exFAT)."""
     place = os.path.abspath(directory) if waits_for_server(directory) else os.path.realpath(directory)
     return f"{folder_of(uid)}/{hashlib.sha256(os.fsencode(place)).hexdigest()[:32]}.sock"
 
 
 @define(eq=False)
 class Entrance:
-    """The socket of one brick."""
+    """The control socket of one brick."""
 
     path: str
     listener: Listener
     inode: int
     guests: list[DoorSession]
-    """Who has come in here."""
+    """The sessions that connected through this socket."""
 
     def close(self) -> None:
         self.listener.close()
         with suppress(OSError):
-            if _inode(self.path) == self.inode:  # else another disk is there now
+            if _inode(self.path) == self.inode:  # otherwise another disk is mounted there now
                 os.unlink(self.path)
 
 
 class Door:
-    """The entrances to one graph."""
+    """The control sockets of one graph."""
 
     def __init__(self, graph: Graph) -> None:
         self._graph = graph
@@ -83,8 +84,11 @@ class Door:
         self._process = os.getpid()
 
     async def stand_open(self, after: float) -> None:
-        """A daemon of the graph. After so many seconds others may come in, once the top has said whether it is up. If
-        it is down, they are told why. A brick that comes back later gets its entrance then."""
+        """Keep the control sockets open. Runs as a daemon task of the graph.
+
+        Listening starts after `after` seconds, once the top node is known to be up or down. If it is down, clients are
+        given the reason. A brick that comes online later gets its socket then.
+        """
         if after:
             await self._graph.seams.clock.sleep(after)
         try:
@@ -100,8 +104,10 @@ class Door:
             self._close()
 
     async def _finish_interrupted(self) -> None:
-        """Heal what the last owner was changing when it was killed. Otherwise a client could read an old state, and
-        later a new one that no program has written since."""
+        """Heal the changes that were in progress when the previous owner was killed.
+
+        Otherwise a client could read old data, and later new data, with no write in between.
+        """
         bricks = [brick for brick in self._graph.find(Posix) if brick.state is State.UP]
         if all(brick.brick.owner.ended_cleanly for brick in bricks):
             return
@@ -109,7 +115,7 @@ class Door:
 
         for afr in self._graph.find(Afr):
             if afr.self_heal_daemon:
-                with suppress(OSError):  # the healer tries again, beside the clients
+                with suppress(OSError):  # the healer retries while clients are served
                     await afr.crawler.finish_interrupted()
 
     async def _open_missing(self) -> None:
@@ -122,8 +128,10 @@ class Door:
                 log.info("%s: other programs cannot come in through %s: %s", brick.name, brick.directory, error)
 
     def _close_useless(self) -> None:
-        """Close the entrance of each disk that was taken out, while there is another one: a socket keeps a disk from
-        being unmounted, and so does each connection through it. The programs come in again elsewhere."""
+        """Close the socket of each ejected brick, provided another socket remains.
+
+        A socket prevents unmounting, as does every connection through it. The clients reconnect through another brick.
+        """
         left = [brick for brick in self._entrances if not brick.holds_disk]
         if len(left) < len(self._entrances):
             for brick in left:
@@ -151,15 +159,15 @@ class Door:
         return Entrance(path, listener, _inode(path), guests)
 
     async def _beside(self, directory: str) -> Entrance:
-        """This program has the lock of the brick, and so may remove the socket that an earlier owner has left."""
+        """Listen inside the brick. We hold its lock, so a socket left by an earlier owner can be removed."""
         path = os.path.join(directory, FOLDER, os.fsdecode(SOCKET_NAME))
         with suppress(FileNotFoundError):
             os.unlink(path)
         folder = os.stat(os.path.dirname(path))
         guests: list[DoorSession] = []
-        with socket_of(directory) as short, anyio.CancelScope(shield=True):  # a cancelled `listen` would leave a socket
+        with socket_of(directory) as short, anyio.CancelScope(shield=True):  # cancelling `listen` would leak a socket
             listener = await self._graph.seams.network.listen(short, 0, partial(self._come_in, guests))
-        if os.geteuid() == 0 and folder.st_uid:  # the brick of a user, who may come in, too
+        if os.geteuid() == 0 and folder.st_uid:  # let the brick's user connect too
             with suppress(OSError):
                 os.chown(path, folder.st_uid, folder.st_gid)
         return Entrance(path, listener, _inode(path), guests)
@@ -174,8 +182,8 @@ class Door:
         return guest
 
     def _close(self) -> None:
-        """Take no new client, and answer the calls that are under way."""
-        if os.getpid() != self._process:  # a forked child: the entrances belong to its parent
+        """Stop accepting clients, and finish the calls in flight."""
+        if os.getpid() != self._process:  # a forked child must not close its parent's sockets
             return
         while self._entrances:
             self._entrances.popitem()[1].close()
@@ -184,7 +192,7 @@ class Door:
 
 
 def _inode(path: str) -> int:
-    """0: nothing is there. A simulated socket leaves no file."""
+    """Return the inode number, or 0 if the path does not exist. A simulated socket has no file."""
     try:
         return os.lstat(path).st_ino
     except OSError:

@@ -1,7 +1,8 @@
-"""Who takes the disks when their owner has gone: `volgraph keep`, a process of its own.
+"""The successor: a `volgraph keep` process that acquires the bricks after their owner exits.
 
-No program that is running already takes them: it may compute for a minute, or end at once. One of the clients starts
-that process; a lock beside the first brick says which. The process inherits the lock, and holds it to its end.
+An existing client never takes over, because it might compute for a minute or exit immediately. Instead one client,
+chosen by a lock beside the first brick, starts the successor. The successor inherits the lock and holds it until it
+exits.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ log = logging.getLogger("volgraph")
 
 LOCK_NAME = "volgraph.next"
 IDLE_SECONDS = 10
-"""How long it stays when no program uses it."""
+"""How long a successor runs without clients."""
 
 
 @frozen
@@ -36,19 +37,21 @@ class Successor:
     spec: Spec
     top: str
     directories: Sequence[str]
-    """Of the bricks whose disks cannot hang."""
+    """The directories of the bricks that cannot hang."""
 
     @classmethod
     def of(cls, graph: Graph) -> Successor | None:
-        """None: no other process can open this volume, as it has classes that only this program knows."""
+        """Return the successor for a graph, or None if it has no spec from which another process could open it."""
         if graph.spec is None:
             return None
         safe = [directory for directory in bricks_of(graph).values() if not waits_for_server(directory)]
         return cls(graph.spec, exported_volume(graph.top).name, safe)
 
     def start(self) -> bool:
-        """Start the process, unless there is one. If the disks are taken by then, it ends by itself. True: there was
-        one already, which may have to load, and to sync the disks."""
+        """Start the successor unless one exists. It exits by itself if the bricks are taken by then.
+
+        Return True if one already existed. It may still be loading, or syncing the disks.
+        """
         folder, lock = self._open_lock()
         if lock < 0:
             return False
@@ -67,7 +70,7 @@ class Successor:
         return any(os.path.isdir(os.path.join(directory, FOLDER)) for directory in self.directories)
 
     def take_place(self) -> bool:
-        """Make this process the next owner, until it ends. False: there is another one."""
+        """Reserve the successor's role for this process until it exits. Return False if that is not possible."""
         lock = self._open_lock()[1]
         if lock < 0:
             return False
@@ -79,7 +82,7 @@ class Successor:
         return True
 
     def _open_lock(self) -> tuple[str, int]:
-        """On the first disk that is there: the folder of the lock, and its descriptor; -1 if all disks are gone."""
+        """Open the lock file on the first available brick. Return its directory and descriptor, or -1 for none."""
         for directory in self.directories:
             folder = os.path.join(directory, FOLDER)
             with suppress(OSError):
@@ -87,8 +90,11 @@ class Successor:
         return "", -1
 
     def _start(self, lock: int, folder: os.stat_result) -> None:
-        """The spec goes through a pipe: every user sees the arguments of a process, and a spec may hold passwords.
-        Root starts it as the user to whom the brick belongs: else that user could not open new files."""
+        """Spawn the successor.
+
+        The spec goes through a pipe, because it may contain passwords and every user can see process arguments. Root
+        starts the process as the brick's user, who otherwise could not open new files.
+        """
         words = [sys.executable, "-P", "-m", "volgraph", "keep", "--until-idle", str(IDLE_SECONDS), "--top", self.top]
         user = {"user": folder.st_uid, "group": folder.st_gid, "extra_groups": []} if os.geteuid() == 0 else {}
         process = subprocess.Popen(  # type: ignore[call-overload]

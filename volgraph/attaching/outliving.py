@@ -1,7 +1,7 @@
-"""Calls that outlive the owner: they wait for the next one, and are sent again where that does no harm.
+"""Failover between owners: calls wait for the next owner and are retried where that is safe.
 
-A call that was cut off may have been carried out. So it is repeated only if twice is as good as once. A name that was
-made or removed the first time is recognised: the object there has the gfid that this call was to give it.
+An interrupted call may already have been executed, so it is retried only if it is idempotent. A retried namespace
+operation recognises its own first attempt, for example because the existing entry has the gfid that the call asked for.
 """
 
 from __future__ import annotations
@@ -44,16 +44,16 @@ R = TypeVar("R")
 P = ParamSpec("P")
 
 OWNER_SECONDS = 10.0
-"""How long calls wait for the next owner, from the last sign that one is about to come."""
+"""How long calls wait for the next owner, counted from the last sign that one is starting."""
 OWNER_SECONDS_MAX = 300.0
-"""A slow disk needs minutes to write down what a killed owner has left in memory."""
+"""The limit on the total wait. A slow disk needs minutes to flush what a killed owner left in the page cache."""
 STARTS_MAX = 5
-"""So often a client starts a next owner that ends before it has the disks, such as one that cannot read the spec."""
+"""How many times a client starts a successor that exits before it acquires the bricks, as with an unreadable spec."""
 LOOK_SECONDS = 0.3
 DISK_SECONDS = 1.0
-"""How often a client without an owner looks whether a disk is back."""
+"""How often a client without an owner checks whether a disk is back."""
 REASON_SECONDS = 2.0
-"""How long a call that has failed waits for the owner to say why."""
+"""How long a failed call waits for the owner to report the cause."""
 
 COUNTERS = frozenset(("xattrop", "fxattrop"))
 NEW_NAMES = frozenset(("mknod", "mkdir", "symlink", "link", "create"))
@@ -61,19 +61,19 @@ NEW_NAMES = frozenset(("mknod", "mkdir", "symlink", "link", "create"))
 
 @attrs.define(eq=False, repr=False)
 class Outliving(Translator):
-    """Stands above `Attached`, and stays up while one owner follows another."""
+    """The parent of `Attached`. It stays up while ownership passes from one process to the next."""
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, 1)
 
     _back: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
-    """Settled when there is an owner, and when none has come in time."""
+    """Resolved when there is an owner, or when the wait for one has timed out."""
     _successor: Successor | None = attrs.field(init=False, default=None)
     _closing: bool = attrs.field(init=False, default=False)
-    """This program closes the volume, and so the connection: the owner has not gone."""
+    """This process is closing the volume, so a lost connection does not mean that the owner has exited."""
 
     @classmethod
     def instead_of(cls, graph: Graph, pid: str) -> Graph:
-        """A graph that uses the volume of process `pid` in the place of this one, which has not been started."""
+        """Return a graph that uses the volume of process `pid` instead of `graph`, which has not been started."""
         client = Attached.of(graph, pid)
         node = cls(client.remote_subvolume, [client])
         node.type_name, node._successor = ATTACHED, Successor.of(graph)
@@ -87,7 +87,7 @@ class Outliving(Translator):
         assert isinstance(client, Attached)
         return client
 
-    # --- owners come and go ------------------------------------------------------------------------------------------
+    # --- failover ----------------------------------------------------------------------------------------------------
 
     def notify(self, event: Event) -> None:
         self._closing = self._closing or isinstance(event, ParentDown)
@@ -107,7 +107,7 @@ class Outliving(Translator):
                 if self.client.has_owner:
                     self.tasks.start_daemon(self._wait_for_disks())
             super().notify(event)
-        if isinstance(event, ParentDown) and not self._back.settled:  # no owner is looked for any more
+        if isinstance(event, ParentDown) and not self._back.settled:  # stop waiting for an owner
             self.rise(ChildDown(self, "the volume was closed while it waited for the next program to take the disks"))
             self._back.resolve(None)
 
@@ -121,10 +121,12 @@ class Outliving(Translator):
         return not self._closing and not self.client.has_owner and self.state is not State.DOWN
 
     async def _wait_for_owner(self, back: ReplyFuture[None]) -> None:
-        """One of the clients starts a process that takes the disks, unless a program has them already. They look
-        several times: the last one may be ending, and still count as the next one."""
+        """Start a successor if needed, and wait for an owner. Go down if none appears in time.
+
+        Starting is retried, because the previous successor may still hold the lock while it exits.
+        """
         clock = self.seams.clock
-        await clock.within(LOOK_SECONDS, back)  # the owner may only have closed one of its doors
+        await clock.within(LOOK_SECONDS, back)  # the owner may only have closed one of its sockets
         last = clock.monotonic() + OWNER_SECONDS_MAX
         until, starts = clock.monotonic() + OWNER_SECONDS, 0
         while not back.settled and clock.monotonic() < min(until, last):
@@ -146,7 +148,7 @@ class Outliving(Translator):
             await self._wait_for_disks()
 
     async def _wait_for_disks(self) -> None:
-        """The volume is down. If its owner ends meanwhile, the next one is started as soon as a disk is there."""
+        """While the volume is down and has no owner, start a successor as soon as a disk is available."""
         starts = 0
         while self._successor is not None and starts < STARTS_MAX:
             await self.seams.clock.sleep(DISK_SECONDS)
@@ -169,11 +171,11 @@ class Outliving(Translator):
             try:
                 return await getattr(self.client, fop.__name__)(*args, **kwargs)  # type: ignore[no-any-return]
             except OSError as error:
-                # ENOTCONN is also what a program answers that is just closing its disks: its connection ends soon.
+                # An owner that is shutting down also replies ENOTCONN, and closes the connection soon after.
                 if error.errno != errno.ENOTCONN or not await self.seams.clock.within(LOOK_SECONDS, connection.ended):
                     if cut_off and (done := await self._done_before(fop.__name__, error, args)) is not None:
                         return done  # type: ignore[return-value]
-                    if error.errno == errno.EIO:  # only the number comes over a connection, and no reason
+                    if error.errno == errno.EIO:  # the wire carries only the errno, not the reason
                         raise CopiesDiffer(self.name, "if the copies differ") from None
                     if error.errno == errno.ENOTCONN and (why := await self._why_unreachable()):
                         raise OSError(errno.ENOTCONN, why) from None
@@ -183,15 +185,14 @@ class Outliving(Translator):
             cut_off = True
 
     async def _why_unreachable(self) -> str:
-        """The words for ENOTCONN that the owner's own callers get; "" if it does not tell, as an older one does not."""
+        """Return the owner's own message for ENOTCONN, or "" if it gives none. Older versions give none."""
         with anyio.move_on_after(REASON_SECONDS), suppress(OSError):
             if self.client.has_owner and (reasons := await self.client.ask("down")):
                 return f"{os.strerror(errno.ENOTCONN)} ({reasons})"
         return ""
 
     async def _done_before(self, fop: str, error: OSError, args: tuple[Any, ...]) -> object | None:
-        """The reply of a change of names that the last owner has carried out, as the next one finds. None: it is
-        another one's."""
+        """Return the reply for a retried fop if `error` shows that the first attempt succeeded, otherwise None."""
         call = args[0]
         if fop in ("unlink", "rmdir") and error.errno == errno.ENOENT:
             return Removed()
@@ -210,17 +211,17 @@ class Outliving(Translator):
         return None
 
     async def _at(self, call: Any, loc: Loc, wanted: Gfid | None) -> Made | None:
-        """What stands at a name, if it is this object."""
+        """Look up an entry, and return it as a reply if it has the gfid `wanted`."""
         found = await self.client.lookup(call.with_xdata(None), Loc(parent=loc.parent, name=loc.name))
         return Made(found.iatt, None, found.postparent) if found.iatt.gfid == wanted else None
 
 
 def _may_be_repeated(fop: str, args: tuple[Any, ...]) -> bool:
-    """Is doing it twice as good as doing it once?"""
+    """Return whether a fop is safe to retry."""
     if fop == "writev":
         return not args[1].flags & os.O_APPEND
     if fop == "copy_file_range":
         return bool(args[1].gfid != args[3].gfid)
     if fop in ("setxattr", "fsetxattr"):
-        return not (args[3:] and args[3])  # with flags, the second time fails because of the first
+        return not (args[3:] and args[3])  # with flags, the first attempt makes the second fail
     return fop not in COUNTERS

@@ -1,10 +1,10 @@
-"""What the owner's process does while it does not answer, as the kernel tells it, and what helps."""
+"""Diagnosis of an unresponsive owner from its process state."""
 
 from __future__ import annotations
 
 
 def why_silent(pid: int) -> str:
-    """`pid`: 0 if the process is in another container."""
+    """Return the likely cause and its remedy. `pid` is 0 if the process is in another container."""
     if is_stopped(pid):
         return f"it was stopped, and `kill -CONT {pid}` lets it go on"
     return (
@@ -14,7 +14,7 @@ def why_silent(pid: int) -> str:
 
 
 def is_stopped(pid: int) -> bool:
-    """By a signal or a debugger. `pid`: 0 if it is not known."""
+    """Return whether a process is stopped by a signal or a debugger. `pid` is 0 if unknown."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as stat:
             return stat.read().rpartition(b") ")[2][:1] in b"Tt"

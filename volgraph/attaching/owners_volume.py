@@ -1,4 +1,4 @@
-"""What an attached program asks the program that has the disks. `answers` is the other side."""
+"""The control requests that an attached process sends to the owner of the bricks."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from .attached import Attached
 
 ATTACHED = "attached"
-"""The type of the node that stands for the whole graph of another program."""
+"""The type name of the node that stands for another process's whole graph."""
 
 
 def owner_of(graph: Graph) -> OwnersVolume | None:
-    """The volume of the program that has the disks of this graph; None if that is this program itself."""
+    """Return a proxy for the owner's volume, or None if the graph is not attached to another process."""
     if graph.top.type_name != ATTACHED:
         return None
     from .outliving import Outliving
@@ -35,7 +35,7 @@ def owner_of(graph: Graph) -> OwnersVolume | None:
 
 
 async def state_of(graph: Graph) -> NodeStatus:
-    """The state of every node: of this graph, or of the owner's."""
+    """Return the status of every node, from the owner if the graph is attached."""
     from ..probing import asked
 
     if (owner := owner_of(graph)) is not None:
@@ -44,8 +44,11 @@ async def state_of(graph: Graph) -> NodeStatus:
 
 
 class OwnersVolume:
-    """The volume of that program. Its methods are those of `Volume` and the functions of `healing`, which call them for
-    an attached volume."""
+    """A proxy for the owner's volume.
+
+    Its methods mirror those of `Volume` and the functions of `healing`, which delegate here when the volume is
+    attached.
+    """
 
     def __init__(self, node: Attached) -> None:
         self._node, self._ask = node, node.ask
@@ -56,7 +59,7 @@ class OwnersVolume:
         return node_from_json(await self._ask("status", {"volume": self._node.remote_subvolume}))
 
     async def missing(self) -> list[str]:
-        """The copies that take no part. A volume is of use also while its owner cannot tell that."""
+        """Describe the inactive replicas. Errors are ignored, since the volume is usable without this report."""
         with suppress(OSError):
             return [str(each) for each in await self._ask("missing")]
         return []
@@ -98,7 +101,7 @@ class OwnersVolume:
         from volgraph.translators.cluster.unify.looking_over import Finding
 
         how: dict[str, Any] = {"path": os.fsdecode(path), "adopt": adopt, "keep": keep, "change": change}
-        how |= {"discard": True} if discard else {}  # an older program does not know it
+        how |= {"discard": True} if discard else {}  # older owners reject this key
         told = await self._ask("look_over", how)
         return [Finding(kind, os.fsencode(at), tuple(names), note) for kind, at, names, note in told]
 
@@ -121,7 +124,10 @@ class OwnersVolume:
 
     @property
     def why_read_only(self) -> str:
-        """The owner lets others only read a part of its volume: a change to one copy alone would make them differ."""
+        """The reason why this client is read-only, or "".
+
+        The owner serves subvolumes read-only, because writing to one replica would make the replicas diverge.
+        """
         part, whole, pid = self._node.remote_subvolume, self._node.whole, self._node.pid
         if part == whole:
             return ""
@@ -130,20 +136,20 @@ class OwnersVolume:
 
     @property
     def bricks(self) -> dict[str, str]:
-        """Their directories, by their names in the spec of this program."""
+        """Brick directories, by their names in this process's spec."""
         return self._node.bricks
 
     @property
     def kept_out(self) -> dict[str, str]:
-        """As the owner has told it with its last answer."""
+        """The quarantined children and the reasons, as the owner last reported them."""
         return dict(self._node.copies.get("kept_out", {}))
 
     @property
     def away(self) -> list[str]:
-        """Those of `names` that cannot be reached."""
+        """The members of `names` that are offline."""
         return list(self._node.copies.get("away", []))
 
     @property
     def names(self) -> list[str]:
-        """The copies of the owner's mirrors, as it has told them with its last answer."""
+        """The replicas of the owner's mirrors, as it last reported them."""
         return list(self._node.copies.get("names", []))

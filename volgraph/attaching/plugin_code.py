@@ -1,4 +1,4 @@
-"""The code of a plugin as two programs compare it. The text counts, as bytecode differs between versions of Python."""
+"""Fingerprints of plugin code. They hash source text, because bytecode differs between Python versions."""
 
 from __future__ import annotations
 
@@ -11,19 +11,21 @@ from volgraph.graph.origins import plugin_classes, source_of
 
 
 def code_of(cls: type) -> str:
-    """A hash of the code that this program runs for a class and its bases. The classes of volgraph have none."""
+    """Return a hash of the source of a class and its bases, or "" for volgraph's own classes."""
     texts = [_text_of(each) for each in plugin_classes(cls)]
     if not texts:
         return ""
-    # Of a class that was typed at a prompt, no other process can tell whether it is the same.
+    # A class typed at a prompt has no source, so it must never match a class in another process.
     text = "\n".join(each or f"process {os.getpid()}" for each in texts)
     return hashlib.sha256(text.encode(errors="replace")).hexdigest()
 
 
 @lru_cache(maxsize=64)
 def _text_of(cls: type) -> str:
-    """The class, and the functions, classes and constants of its module that it uses. The rest of the module may
-    differ. "" if the text is not known."""
+    """Return the source of a class and of the module-level definitions it uses, or "" if unavailable.
+
+    The rest of the module may differ between processes.
+    """
     lines = source_of(cls)
     try:
         module = ast.parse("".join(lines))
@@ -32,7 +34,7 @@ def _text_of(cls: type) -> str:
     used: list[ast.stmt] = [
         each for each in ast.walk(module) if isinstance(each, ast.ClassDef) and each.name == cls.__name__
     ]
-    for statement in used:  # it grows
+    for statement in used:  # the list grows during iteration
         names = _taken_from_outside(statement)
         used += [each for each in module.body if each not in used and names & _defined_by(each)]
     return "".join(line for each in used for line in lines[_first_line(each) - 1 : each.end_lineno])

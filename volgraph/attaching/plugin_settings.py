@@ -1,7 +1,7 @@
-"""The settings of a plugin: its options, and the other arguments of its `__init__`.
+"""Fingerprints of a plugin's settings: its options and the other arguments of its `__init__`.
 
-A second program that opens a volume works through the translators of the first. So both must have the same settings.
-Any of them may be a secret: they are compared by hashes, and no message shows them.
+A second process that opens a volume uses the translators of the first, so both must have the same settings. Any setting
+may be a secret, so they are compared by hash and never appear in messages.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from volgraph.graph.origins import is_plugin, plugin_classes
 log = logging.getLogger("volgraph")
 
 FOLDER_KEY = "directory"
-"""This option is compared as a place on a disk, whichever way it is written."""
+"""This option is compared as a location on disk, however the path is spelled."""
 KEPT_AS = "_settings_at_start"
 TOOLS = frozenset(("_io", "_thread", "_queue", "socket"))
-"""The modules of open files, locks and the like. Each program has its own, and they are no settings."""
+"""The modules of open files, locks and the like. Such objects are per-process resources, not settings."""
 
 
 @define(eq=False, repr=False)
@@ -34,10 +34,10 @@ class Setting:
     value: object
     digest: str
     complete: bool
-    """False: a part of the value does not tell what is in it."""
+    """False if part of the value is opaque, so that the digest does not cover it."""
 
     def __eq__(self, other: object) -> bool:
-        """A list that two translators of one program were given is the same one, also after the first has filled it."""
+        """Compare by identity or digest. A list given to two nodes matches even after the first has mutated it."""
         return isinstance(other, Setting) and (self.value is other.value or self.digest == other.digest)
 
     def __hash__(self) -> int:
@@ -45,8 +45,10 @@ class Setting:
 
 
 def settings_of(node: Translator) -> Mapping[str, Setting]:
-    """By name. They are those of the first call, which must come before the node starts: a running node may change what
-    it was given."""
+    """Return a node's settings by name.
+
+    The first call caches them. It must precede the node's start, because a running node may mutate its arguments.
+    """
     if not plugin_classes(type(node)):
         return {}
     if KEPT_AS not in vars(node):
@@ -57,14 +59,14 @@ def settings_of(node: Translator) -> Mapping[str, Setting]:
 
 
 def plugin_options(cls: type[Translator]) -> list[Option]:
-    """The options that a class does not have from a class of volgraph."""
+    """Return the options that a class does not inherit from one of volgraph's classes."""
     base = next(each for each in cls.__mro__ if issubclass(each, Translator) and not is_plugin(each.__module__))
     inherited = {FOLDER_KEY, *(each.key for each in options_of(base))}
     return [each for each in options_of(cls) if each.key not in inherited]
 
 
 def warn_of_uncompared(nodes: Iterable[Translator]) -> None:
-    """For nodes in whose place those of an open volume will work."""
+    """Warn of opaque settings on nodes that are about to be replaced by those of an already open volume."""
     for node in nodes:
         for name in (name for name, setting in settings_of(node).items() if not setting.complete):
             log.warning(
@@ -75,11 +77,11 @@ def warn_of_uncompared(nodes: Iterable[Translator]) -> None:
 
 
 def _arguments(node: Translator) -> dict[str, object]:
-    """What `__init__` was called with, defaults too; without name, children and options."""
+    """Return the arguments of `__init__`, with defaults, except for name, children and options."""
     args, kwargs = vars(node)["_made_with"]
     try:
         bound = inspect.signature(type(node).__init__).bind(node, *args, **kwargs)
-    except TypeError:  # a copy of a node, which was made without `__init__`
+    except TypeError:  # a copied node, created without `__init__`
         return {}
     bound.apply_defaults()
     given = dict(list(bound.arguments.items())[1:])
@@ -105,14 +107,13 @@ def _setting(value: object) -> Setting:
     closed: list[object] = []
     try:
         text = _written(value, closed)
-    except RecursionError:  # it contains itself
+    except RecursionError:  # the value contains itself
         text, closed = type(value).__qualname__, [value]
     return Setting(value, hashlib.sha256(text.encode(errors="replace")).hexdigest(), not closed)
 
 
 def _written(value: Any, closed: list[object]) -> str:
-    """A text that is the same in each process for the same value. Parts that do not tell what is in them are added to
-    `closed`."""
+    """Serialize a value to text that is the same in every process. Append its opaque parts to `closed`."""
     if isinstance(value, float) and value.is_integer():
         value = int(value)
     if value is None or isinstance(value, str | int | float):
@@ -134,7 +135,7 @@ def _written(value: Any, closed: list[object]) -> str:
 
 
 def _parts(value: Any, closed: list[object]) -> list[object]:
-    """What a function or another object consists of. Of objects, that is what pickle would take."""
+    """Return the components of a function or other object. For objects, these are what pickle would store."""
     if isinstance(value, CodeType):
         return [value.co_code, value.co_consts, value.co_names]
     try:
@@ -145,7 +146,7 @@ def _parts(value: Any, closed: list[object]) -> list[object]:
         return [value.__code__ if value.__name__ == "<lambda>" else value.__qualname__, value.__defaults__, cells]
     except RecursionError:
         raise
-    except Exception:  # any class may refuse in its own way
+    except Exception:  # a class may raise anything to refuse pickling
         if type(value).__module__ not in TOOLS:
             closed.append(value)
         return []

@@ -1,4 +1,4 @@
-"""`HealReport` and `Moved` as JSON, and back."""
+"""JSON encoding and decoding of `HealReport` and `Moved`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def _item_as_json(item: HealItem) -> Any:
 
 
 def report_from_json(told: Any) -> HealReport:
-    """EPROTO: it cannot be read."""
+    """Decode a heal report. Raise EPROTO if it is malformed."""
     return read(_report, told)
 
 
@@ -47,7 +47,7 @@ def _report(told: Any) -> HealReport:
 
 
 def _item_from_json(told: Any) -> HealItem:
-    gfid, blamed, sources, reason, path, conflicts, *names = told  # an earlier version tells no names
+    gfid, blamed, sources, reason, path, conflicts, *names = told  # older versions send no name changes
     removed, came_back = (
         tuple(NameChange(str(copy), os.fsencode(name)) for copy, name in part) for part in names or ((), ())
     )
@@ -73,7 +73,7 @@ def moved_as_json(moved: Moved, with_left: bool = True, with_copies: bool = Fals
 
 
 def moved_from_json(told: Any) -> Moved:
-    """EPROTO: it cannot be read."""
+    """Decode a migration report. Raise EPROTO if it is malformed."""
     return read(_moved, told)
 
 

@@ -1,5 +1,4 @@
-"""What serves the programs that come in by the door: protocol/server for their file operations, and the answers to
-their questions."""
+"""The server behind the control sockets: `protocol/server` for fops, plus control requests."""
 
 from __future__ import annotations
 
@@ -35,12 +34,12 @@ log = logging.getLogger("volgraph")
 
 
 class DoorSession(Session):
-    """One program that has come in. It attaches as a client, or asks questions."""
+    """One connection to a control socket. It either attaches as a client or sends control requests."""
 
     _server: DoorServer
     _answering = False
     _scope: anyio.CancelScope | None = None
-    """Of the task that answers. Only a task can make it: in a callback, anyio does not find asyncio."""
+    """The scope of the running request. It must be created in a task: anyio cannot detect asyncio in a callback."""
 
     _stale_reported: object = None
 
@@ -99,8 +98,10 @@ class DoorSession(Session):
         self._call_back(PROGRESS, json.dumps(step).encode())
 
     def use_other_door(self) -> None:
-        """The disk of this door is taken out. A program that waits for an answer gets it first, and then leaves by
-        itself."""
+        """Disconnect, because the disk with this socket is being ejected.
+
+        A client with a control request in flight gets its reply first, and then disconnects by itself.
+        """
         if not self._answering:
             self.stop()
 
@@ -121,7 +122,7 @@ def _subject(error: OSError) -> str | None:
 
 @attrs.define(eq=False, repr=False)
 class DoorServer(Server):
-    """Stands above the top of a graph that runs already."""
+    """A server placed above the top of a graph that is already running."""
 
     session_type: ClassVar[type[Session]] = DoorSession
     listens: ClassVar[bool] = False
@@ -148,8 +149,11 @@ class DoorServer(Server):
             volume.close()
 
     def look_at_disks(self) -> None:
-        """Notice at once which directories were taken away or replaced. Otherwise, until its next health check, the
-        owner would call the old one healthy, write to it, and fill it."""
+        """Check immediately whether any brick directory was removed or replaced.
+
+        Otherwise the owner would report the old directory as healthy, write to it and fill it until its next health
+        check.
+        """
         for node in children_first(self.child):
             if isinstance(node, Posix):
                 node.look_at_place()
@@ -164,8 +168,11 @@ class DoorServer(Server):
             super().notify(event)
 
     def admitted(self, connection: Connection, options: Mapping[str, bytes]) -> Translator:
-        """The kernel has let in this user and root only. They may read one copy alone, such as that of a file in
-        conflict; a change that passes the mirror by would make the copies differ."""
+        """Return the subvolume to serve. The socket's permissions have already limited access to this user and root.
+
+        A node below the top is served read-only. Reading one replica is useful for a file in conflict, but a write that
+        bypassed the mirror would make the replicas diverge.
+        """
         if not connection.peer.startswith("unix:"):
             raise fail(errno.EACCES, "only programs of this machine may come in here")
         self.look_at_disks()

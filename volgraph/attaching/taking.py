@@ -1,4 +1,4 @@
-"""At the start of a volume: own its disks, or attach to the program that has them."""
+"""Acquiring a volume's bricks at startup, or attaching to the process that owns them."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ FIRST_PAUSE_SECONDS = 0.005
 PAUSE_SECONDS_MAX = 0.1
 TELL_SECONDS = 0.5
 _owning: WeakSet[Graph] = WeakSet()
-"""Graphs of this process that have disks."""
+"""The graphs in this process that own bricks."""
 BRIEF_SECONDS = 1.0
-"""When a command opens its door. Most have ended by then."""
+"""How long a command delays opening its control sockets. Most commands have exited by then."""
 
 
 async def entered_or_attached(stack: AsyncExitStack, graph: Graph, wait: float, brief: bool) -> Graph:
-    """Enter a graph with local disks, or one that uses the volume of the program that has them."""
+    """Enter a graph that has local bricks, or a graph attached to their owner. Return the one entered."""
     prepare_door(graph)
     used = await taken(graph, wait)
     try:
         await stack.enter_async_context(used)
-    except Taken as busy:  # a new brick, or one on a disk that may hang: they are locked only when they are opened
+    except Taken as busy:  # a new brick, or one that may hang, is locked only when it is opened
         used = await _attached_late(graph, busy, wait)
         await stack.enter_async_context(used)
     if used is graph:
@@ -48,8 +48,7 @@ async def entered_or_attached(stack: AsyncExitStack, graph: Graph, wait: float, 
 
 
 async def _attached_late(graph: Graph, busy: Taken, wait: float) -> Graph:
-    """A graph that uses the volume of the program that has the disks. That program may have its disks already, and open
-    its door a moment later."""
+    """Return a graph attached to the owner. Retry for `wait` seconds, as the owner may not be listening yet."""
     clock = graph.seams.clock
     until = clock.monotonic() + wait
     while True:
@@ -63,9 +62,11 @@ async def _attached_late(graph: Graph, busy: Taken, wait: float) -> Graph:
 
 @asynccontextmanager
 async def owned(graph: Graph, wait: float) -> AsyncIterator[None]:
-    """Enter a graph for a program that stays, such as `volgraph keep`: others use the volume through it. EBUSY: the
-    disks stay in use for so long. A command may have them for a moment; after `TELL_SECONDS` the log says who is waited
-    for."""
+    """Enter a graph as the owner of its bricks, for a long-running process such as `volgraph keep`.
+
+    A command may hold the bricks briefly, so this waits, and logs the holder after `TELL_SECONDS`. Raise EBUSY if they
+    are still in use after `wait` seconds, or if the holder is suspended.
+    """
     prepare_door(graph)
     clock = graph.seams.clock
     began, told = clock.monotonic(), False
@@ -88,19 +89,19 @@ async def owned(graph: Graph, wait: float) -> AsyncIterator[None]:
 
 
 def refused_for_good(busy: Taken) -> OSError:
-    """The error for a program that must have the disks itself."""
+    """Return the EBUSY error for a process that must own the bricks itself."""
     pid = _pid(busy)
     return _refusal(busy, why_silent(pid) if is_stopped(pid) else "let that program end first")
 
 
 def _pid(busy: Taken) -> int:
-    """0: it is not known, or belongs to another machine."""
+    """Return the owner's pid, or 0 if it is unknown or on another machine."""
     pid, here = busy.record.get("pid", ""), busy.record.get("host", "") == os.uname().nodename
     return int(pid) if here and pid.isascii() and pid.isdecimal() else 0
 
 
 def prepare_door(graph: Graph) -> None:
-    """Before the graph starts. Others compare their settings with those of this moment."""
+    """Prepare a graph for sharing. Call it before the start: it records the settings that clients compare with."""
     graph.has_door = True
     for node in graph.nodes:
         settings_of(node)
@@ -113,11 +114,10 @@ def _open_door(graph: Graph, after: float = 0) -> None:
 
 
 async def taken(graph: Graph, wait: float) -> Graph:
-    """The graph to use. This one, if its disks are free: from now on they are locked. Otherwise one that uses the
-    volume of the program that has them.
+    """Lock the bricks and return `graph`, or return a graph attached to their owner.
 
-    Waits for a program that has just started, and for a command that ends within a second. EBUSY: the disks stay in
-    use; the error says by whom, and what helps.
+    This waits for an owner that has just started, and for a command that exits within a second. Raise EBUSY, naming the
+    holder and a remedy, if the bricks stay unavailable.
     """
     clock = graph.seams.clock
     until, pause = clock.monotonic() + wait, FIRST_PAUSE_SECONDS
@@ -137,8 +137,7 @@ async def taken(graph: Graph, wait: float) -> Graph:
 
 
 async def attach(graph: Graph, busy: Taken, seconds: float) -> Graph | None:
-    """A graph that uses the volume of the program that has the disks. None: it does not answer yet. EBUSY: it never
-    will."""
+    """Return a graph attached to the owner, or None if it is not listening yet. Raise EBUSY if it is unusable."""
     refuse_own(graph, busy)
     if "door" not in busy.record and busy.record.get("clean") == "0":  # else the new owner has yet to write its record
         raise _refusal(busy, "it runs an earlier version of volgraph, which shares its disks by `volgraph serve` only")
@@ -170,8 +169,10 @@ def _refusal(busy: Taken, why: str) -> OSError:
 
 
 def refuse_own(graph: Graph, busy: Taken) -> None:
-    """A program that waited for its own disks would wait for ever. If another brick of this graph has the directory,
-    the spec is wrong."""
+    """Raise an error if this process itself holds the lock, since waiting would never end.
+
+    The error is EINVAL if two bricks of the graph overlap, which is a mistake in the spec, and EBUSY otherwise.
+    """
     if busy.record and not busy.ours:
         return
     bricks = bricks_of(graph)
@@ -183,8 +184,10 @@ def refuse_own(graph: Graph, busy: Taken) -> None:
 
 
 def _what_helps(graph: Graph) -> str:
-    """Volumes of one process share their disks if they have the same spec, and if `connect_sync` or fsspec opened
-    them. So one of the two is missing."""
+    """Explain why two volumes in this process cannot share their bricks.
+
+    Sharing needs the same spec, and both volumes must have been opened by `connect_sync` or fsspec.
+    """
     from .description import described, difference
 
     bricks = set(map(os.path.realpath, bricks_of(graph).values()))

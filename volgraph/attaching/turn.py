@@ -1,7 +1,7 @@
-"""A program that stays, such as `volgraph keep`, waits for its turn while another one has the disks.
+"""Waiting for ownership of the bricks, in a long-running process such as `volgraph keep`.
 
-That one heals the copies meanwhile. When it ends, this program has the next place in line: so no client starts a
-further process for the disks (see `next_owner`). Such a process that runs already is asked to make way.
+The current owner heals the replicas in the meantime. The waiting process takes the successor's lock, so no client
+starts another successor when the owner exits. A successor that is already running is asked to exit.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from .next_owner import Successor
 from .taking import PAUSE_SECONDS_MAX, attach, prepare_door, refuse_own, refused_for_good
 
 ASK_SECONDS = 3.0
-"""How often a process that was started for clients is asked to make way."""
+"""The interval between requests that a running successor exit."""
 
 
 async def turn(graph: Graph, wait: float, waits_for: Callable[[Taken], object]) -> None:
-    """Return when the disks are free. From then on they are locked for this graph, which the caller enters.
+    """Wait until the bricks are free, and lock them for `graph`. The caller then enters the graph.
 
-    `waits_for` is told who has them, if that is another program with the same volume. EBUSY: that program never lets
-    this one in, or has not answered for so long; the error says why.
+    `waits_for` is called for each other owner that has the same volume. Raise EBUSY, with the reason, if the owner will
+    never accept this process or has not responded within `wait` seconds.
     """
     prepare_door(graph)
     clock = graph.seams.clock
@@ -52,5 +52,5 @@ async def turn(graph: Graph, wait: float, waits_for: Callable[[Taken], object]) 
 async def _ask_to_make_way(graph: Graph) -> None:
     from .asking import ask
 
-    with suppress(OSError):  # it has just ended, or is of an earlier version
+    with suppress(OSError):  # the owner has just exited, or is an older version
         await ask(graph.seams, list(bricks_of(graph).values()), "make_way")

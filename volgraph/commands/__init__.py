@@ -1,7 +1,7 @@
-"""The commands, in the order of `volgraph --help`. The module of a command describes its arguments, in `register`.
+"""The subcommands, in the order of `volgraph --help`. Each command's module declares its arguments in `register`.
 
-The other modules are shared: `arguments` reads the command line, `specs` opens the specs that it names, `running`
-starts the event loop, `screen` prints. `type_facts` and `pages` describe translator types.
+The other modules are shared: `arguments` parses the command line, `specs` opens the specs it names, `running` starts
+the event loop, and `screen` prints. `type_facts` and `pages` describe translator types.
 """
 
 from typing import NamedTuple
@@ -10,7 +10,7 @@ from typing import NamedTuple
 class Command(NamedTuple):
     module: str
     help: str
-    """Its line in the list of commands."""
+    """The summary shown in the list of commands."""
 
 
 COMMANDS = {
@@ -40,4 +40,4 @@ COMMANDS = {
 }
 
 OTHER_NAMES = {"umount": "unmount"}
-"""What people also type, and the command that they mean."""
+"""Maps each alias to its command."""

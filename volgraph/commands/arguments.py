@@ -1,4 +1,4 @@
-"""The arguments that many commands have: `SPEC:/path`, and the options that say how a spec is read."""
+"""Arguments shared by many commands: `SPEC:/path`, and the options that control how a spec is read."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ WAIT_SECONDS = 10.0
 
 
 class Usage(Exception):
-    """The command line is wrong. The message says what to type instead."""
+    """An invalid command line. The message says what to run instead."""
 
 
 # --- SPEC:/path ------------------------------------------------------------------------------------------------------
@@ -43,11 +43,11 @@ class VolumePath:
 
 
 def any_path(text: str) -> VolumePath | str:
-    """A path inside a volume, or a local one.
+    """Parse a path that is either inside a volume or local.
 
-    The first `:/` divides spec and path; in `gluster://HOST/ID:/path` it is the second. A local path that contains `:/`
-    is written `./a:/b`; that is in a volume only if there is a file `a`, and nothing named `a:`. ENOENT: there is no
-    such spec, and a volume of a cluster may be meant.
+    The first `:/` separates spec and path, or the second in `gluster://HOST/ID:/path`. A local path that contains `:/`
+    is written `./a:/b`, which names a volume only if a file `a` exists and `a:` does not. Raise ENOENT if the spec does
+    not exist and the text looks like a GlusterFS volume.
     """
     scheme = SCHEME if text.startswith(SCHEME) else ""
     spec, divider, path = text.removeprefix(scheme).partition(":/")
@@ -55,13 +55,13 @@ def any_path(text: str) -> VolumePath | str:
     is_local = text.startswith("./") and (not os.path.isfile(spec) or os.path.lexists(f"{spec}:"))
     if not divider or not spec or is_local:
         return text
-    if in_cluster(text) and not os.path.lexists(spec):  # only here is the whole text known
+    if in_cluster(text) and not os.path.lexists(spec):  # only here is the whole argument available
         raise OSError(errno.ENOENT, not_found(text, spec), spec)
     return VolumePath(spec, "/" + path)
 
 
 def is_same_spec(one: str, other: str) -> bool:
-    """A relative path and an absolute one may name one file."""
+    """Return whether two spec names, relative or absolute, refer to the same file."""
     (above, name), (its_above, its_name) = os.path.split(one), os.path.split(other)
     return one == other or (
         name == its_name and os.path.isfile(one) and os.path.realpath(above) == os.path.realpath(its_above)
@@ -69,7 +69,7 @@ def is_same_spec(one: str, other: str) -> bool:
 
 
 def path_or_root(text: str) -> VolumePath:
-    """A path inside a volume. A spec alone means the root of its volume."""
+    """Parse a path inside a volume. A bare spec means the root of its volume."""
     found = any_path(text)
     if isinstance(found, VolumePath):
         return found
@@ -81,14 +81,16 @@ def path_or_root(text: str) -> VolumePath:
 
 
 def with_slash(text: str) -> str:
-    """`photos.vol:/2020` for `photos.vol:2020`, and `photos.vol:/` for `photos.vol:`, if `photos.vol` is a file and the
-    whole is none; else ""."""
+    """Suggest `photos.vol:/2020` for `photos.vol:2020`, or `photos.vol:/` for `photos.vol:`.
+
+    Return "" unless `photos.vol` is a file and nothing exists under the whole text.
+    """
     spec, colon, path = text.partition(":")
     return f"{spec}:/{path}" if colon and os.path.isfile(spec) and not os.path.lexists(text) else ""
 
 
 def with_divider(text: str) -> str:
-    """`photos.vol:/2020` for `photos.vol/2020`, if `photos.vol` is a file; else ""."""
+    """Suggest `photos.vol:/2020` for `photos.vol/2020` if `photos.vol` is a file. Otherwise return ""."""
     spec, slash, path = text.rpartition("/")
     while slash and not os.path.isfile(spec):
         spec, slash, more = spec.rpartition("/")
@@ -97,14 +99,16 @@ def with_divider(text: str) -> str:
 
 
 def with_colon(text: str) -> str:
-    """`gluster://nas/photos:/2020` for `gluster://nas/photos/2020`; else "". Only where a path is needed: the name of a
-    volume may have a slash, too."""
+    """Suggest `gluster://nas/photos:/2020` for `gluster://nas/photos/2020`. Otherwise return "".
+
+    Use this only where a path is required, because a volume name may also contain a slash.
+    """
     found = re.fullmatch(r"(gluster://[^/]+/[^/:]+)(/.*)?", text)
     return f"{found[1]}:{found[2] or '/'}" if found else ""
 
 
 def full_path(text: str) -> VolumePath:
-    """A path inside a volume, with its spec and its `:/`."""
+    """Parse `SPEC:/path`. Raise `Usage` if the `:/` is missing."""
     found = any_path(text)
     if isinstance(found, str):
         meant = with_slash(text) or with_divider(text) or with_colon(text)
@@ -114,7 +118,7 @@ def full_path(text: str) -> VolumePath:
 
 
 def require_spec_first(command: str, spec: str, other: str) -> None:
-    """Refuse `eject b photos.vol`: people remember both words better than their order."""
+    """Raise `Usage` for swapped arguments, as in `eject b photos.vol`."""
     if os.path.isfile(other) and not os.path.isfile(spec):
         raise Usage(f"{command}: the spec comes first: write volgraph {command} {quoted(other)} {quoted(spec)}")
 
@@ -123,7 +127,7 @@ def require_spec_first(command: str, spec: str, other: str) -> None:
 
 
 def add_command(commands: Any, name: str, description: str = "") -> argparse.ArgumentParser:
-    """Add a command. Its own --help begins with its line in the list of commands, and `description` follows."""
+    """Add a subcommand. Its help text is its summary from `COMMANDS`, followed by `description`."""
     help = COMMANDS[name].help
     others = [other for other, meant in OTHER_NAMES.items() if meant == name]
     parser: argparse.ArgumentParser = commands.add_parser(
@@ -160,7 +164,7 @@ def add_spec_options(parser: argparse.ArgumentParser, *, waits: bool = True) -> 
 
 
 class WaitAsSaid(argparse.Action):
-    """A person who says how long to wait also waits for servers that have yet to start: `args.patient`."""
+    """An explicit `--wait` also sets `args.patient`, to wait for servers that have not started yet."""
 
     def __call__(
         self, parser: argparse.ArgumentParser, args: argparse.Namespace, value: object, option: str | None = None
@@ -180,7 +184,7 @@ def add_plugin_option(parser: argparse._ActionsContainer) -> None:
 
 
 def spec_options_of(args: argparse.Namespace) -> list[str]:
-    """The options that say how the spec is read, as words of a command that a person can type next."""
+    """Return the spec options as command-line words, for use in suggested commands."""
     words = [word for pair in args.params for word in ("--set", pair)]
     words += [word for plugin in args.plugin for word in ("--plugin", plugin)]
     words += [] if args.dialect == "modern" else ["--dialect", args.dialect]
@@ -188,7 +192,7 @@ def spec_options_of(args: argparse.Namespace) -> list[str]:
 
 
 def byte_rate(text: str) -> float:
-    """Bytes a second, such as `20MB`."""
+    """Parse a rate in bytes per second, such as `20MB`."""
     try:
         return float(size(1).read(text))
     except ValueError as error:
@@ -200,6 +204,6 @@ def seconds(text: str) -> float:
         number = float(text)
     except ValueError:
         number = -1.0
-    if not number >= 0:  # false for "nan" too
+    if not number >= 0:  # also rejects "nan"
         raise argparse.ArgumentTypeError(f"'{text}' is no number of seconds: write 0 or more")
     return number

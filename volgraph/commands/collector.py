@@ -1,5 +1,8 @@
-"""Python's garbage collector looks through all new objects, again and again, while a command imports its modules, and
-twice at the end. That is a tenth of the time of a short command, and finds next to nothing."""
+"""Pausing the garbage collector for short commands.
+
+The collector scans new objects repeatedly during imports, and twice at exit. That takes a tenth of a short command's
+time and frees almost nothing.
+"""
 
 from __future__ import annotations
 
@@ -8,18 +11,18 @@ import gc
 import sys
 
 SHORT_SECONDS = 1.0
-"""A command that takes longer needs the collector."""
+"""A command that runs longer than this gets the collector back."""
 
 
 def pause() -> None:
-    if sys.implementation.name != "cpython":  # others collect in another way
+    if sys.implementation.name != "cpython":  # other implementations collect differently
         return
     gc.disable()
-    atexit.register(gc.freeze)  # what is frozen is not looked through
+    atexit.register(gc.freeze)  # frozen objects are not scanned
 
 
 def resume() -> None:
-    """Collect garbage from now on, but leave out the objects that are there already. Does nothing if not paused."""
+    """Enable the collector again, exempting all existing objects. Do nothing if it is not paused."""
     if not gc.isenabled():
         gc.freeze()
         gc.enable()

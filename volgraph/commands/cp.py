@@ -64,7 +64,7 @@ def register(commands: Any) -> None:
 
 
 async def cp(args: argparse.Namespace) -> int:
-    """An error is printed, and everything else is still copied; then the status is 1."""
+    """Copy each source. On an error, print it, continue with the rest, and return 1."""
     sources, target = [any_path(text) for text in args.sources], any_path(args.target)
     if isinstance(target, str) and any(isinstance(source, str) for source in sources):
         texts = [args.target, *args.sources]
@@ -98,15 +98,17 @@ async def cp(args: argparse.Namespace) -> int:
 
 
 def _meant(target: str, sources: Sequence[VolumePath | str]) -> str:
-    """The volume that a person means who forgets the end of `photos.vol:/`; else "". Otherwise the file would become a
-    local one, or even replace the spec."""
+    """Suggest `photos.vol:/` if the target looks like a mistyped volume path. Otherwise return "".
+
+    Without this check the copy would become a local file, or even overwrite the spec.
+    """
     if meant := with_colon(target) or (_is_spec(target.partition(":")[0]) and with_slash(target)):
         return meant
     return "" if all(_is_spec(last_name(source)) for source in sources) else _as_volume(target)
 
 
 def _as_volume(text: str) -> str:
-    """`photos.vol:/` for `photos.vol`, if that is a file; else ""."""
+    """Suggest `photos.vol:/` for `photos.vol` if that is a spec file. Otherwise return ""."""
     return f"{text}:/" if _is_spec(text) and os.path.isfile(text) else ""
 
 
@@ -115,7 +117,7 @@ def _is_spec(name: str) -> bool:
 
 
 def _way_out(args: argparse.Namespace, graph: Graph, source: str, spec: str) -> str:
-    """How a person gets a file that only one copy still has, and that was named by its place on that disk."""
+    """Return a hint to use `--copy` for a source that was given as a path inside a brick, or ""."""
     path = os.path.realpath(source)
     for copy, directory in bricks_of(graph).items():
         inside = os.path.relpath(path, os.path.realpath(directory))
@@ -127,7 +129,7 @@ def _way_out(args: argparse.Namespace, graph: Graph, source: str, spec: str) -> 
 
 
 async def _require_copy(args: argparse.Namespace, source: VolumePath | str, target: VolumePath | str) -> list[str]:
-    """Returns the keys that mark a part of a file there."""
+    """Validate `--copy`. Return the xattr keys that flag an incomplete file on that replica."""
     if isinstance(source, str):
         raise Usage(f"{source}: --copy reads one copy of a volume: write SPEC:/path")
     if isinstance(target, VolumePath) and is_same_spec(target.spec, source.spec):
@@ -149,7 +151,7 @@ async def _require_copy(args: argparse.Namespace, source: VolumePath | str, targ
 
 
 def _readers_above(graph: Graph, copy: str) -> list[str]:
-    """The nodes above a copy that may change what is read, such as a cipher."""
+    """Return the nodes above a replica that may transform the data read, such as a cipher."""
     from volgraph.translators import Afr, Distribute, Unify
 
     plain = [kind.readv for kind in (Translator, Afr, Distribute, Unify)]
@@ -160,8 +162,11 @@ def _readers_above(graph: Graph, copy: str) -> list[str]:
 async def _target(
     volume_of: Callable[[str], Awaitable[Volume]], target: VolumePath | str, several: bool
 ) -> tuple[Tree, Callable[[VolumePath | str], VolumePath | str]]:
-    """The side that is copied to, and a function from a source to its new path. ENOENT: there is no directory for the
-    target. ENOTDIR: several sources, and the target is no directory."""
+    """Return the destination tree, and a function that maps a source to its destination path.
+
+    Raise ENOENT if the target's parent does not exist, and ENOTDIR if there are several sources and the target is not a
+    directory.
+    """
     tree: Tree
     above = os.path.dirname(os.fspath(target).rstrip("/"))
     if isinstance(target, VolumePath):
@@ -189,7 +194,7 @@ async def _target(
 
 
 def _may_be_there(path: str) -> bool:
-    """False only if that is sure."""
+    """Return False only if the path definitely does not exist."""
     try:
         os.stat(path)
     except FileNotFoundError:
@@ -202,7 +207,7 @@ def _may_be_there(path: str) -> bool:
 async def _copy(
     args: argparse.Namespace, here: Tree, source: VolumePath | str, there: Tree, goal: VolumePath | str
 ) -> int:
-    """Copy one source. Returns how many names could not be copied."""
+    """Copy one source. Return the number of entries that failed."""
     path = os.fspath(source)
     st = await here.stat(path, False)
     follow = not mode_bits.S_ISLNK(st.st_mode) or await _follows(args, here, path)
@@ -220,8 +225,11 @@ async def _copy(
 
 
 async def _follows(args: argparse.Namespace, tree: Tree, link: str) -> bool:
-    """Is a symlink that a person has named followed? As with cp: only without -r. With --copy, it may be the symlink
-    itself that is in conflict: so it is copied as one unless it leads to a file."""
+    """Return whether to follow a symlink named on the command line.
+
+    As with cp(1), it is followed only without -r. With --copy the symlink itself may be in conflict, so it is followed
+    only if it points to a regular file.
+    """
     if args.r:
         return False
     try:

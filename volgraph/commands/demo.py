@@ -1,4 +1,4 @@
-"""demo: show a mirror at work on this machine."""
+"""demo: demonstrate a mirror on this machine."""
 
 from __future__ import annotations
 

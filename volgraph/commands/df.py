@@ -1,4 +1,4 @@
-"""df: how much space volumes have."""
+"""df: report the space usage of volumes."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def df(args: argparse.Namespace) -> None:
 
 
 async def _space(volume: Volume, where: VolumePath) -> dict[str, Any]:
-    """Counted as df(1) does: `free` is the space that an ordinary user may still take."""
+    """Return the usage as df(1) counts it: `free` is the space available to an unprivileged user."""
     space = await volume.statvfs(where)
     size, free = space.f_blocks * space.f_frsize, space.f_bavail * space.f_frsize
     used = (space.f_blocks - space.f_bfree) * space.f_frsize

@@ -1,4 +1,4 @@
-"""eject: let go of the disk of one copy, so that it can be unplugged."""
+"""eject: release the disk of one replica, so that it can be unplugged."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def register(commands: Any) -> None:
 async def take_out(args: argparse.Namespace) -> int:
     require_spec_first("eject", args.spec, args.copy)
     async with entered(without_self_heal(await linked(args, args.spec)), args.wait, brief=True) as graph:
-        logging.disable(logging.WARNING)  # that the copy goes away is what was asked for
+        logging.disable(logging.WARNING)  # the replica is meant to go offline
         try:
             points, stays = await eject(graph, args.copy, args.undo), owner_of(graph) is not None
         finally:

@@ -30,7 +30,7 @@ Work: TypeAlias = Callable[[argparse.Namespace, Volume, VolumePath], Awaitable[N
 
 def register(commands: Any) -> None:
     def add(name: str, work: Work, *flags: tuple[str, str], root: bool = False) -> None:
-        """Add a command that does its work at each path. With `root` a spec alone means the root of its volume."""
+        """Add a command that runs `work` on each path. With `root`, a bare spec means the root of its volume."""
         parser = add_command(commands, name)
         for flag, meaning in flags:
             parser.add_argument(flag, action="store_true", help=meaning, dest=flag.lstrip("-"))
@@ -69,8 +69,7 @@ def register(commands: Any) -> None:
 
 
 async def at_each(args: argparse.Namespace, parse: Callable[[str], VolumePath], work: Work) -> int:
-    """Do the work at each path of the command line. An error is printed, and the other paths still get their turn;
-    then the status is 1."""
+    """Run `work` on each path argument. On an error, print it, continue with the rest, and return 1."""
     paths = [parse(text) for text in args.places]
     status, seen = 0, set[str]()
     async with volumes(args) as volume_of:
@@ -82,7 +81,7 @@ async def at_each(args: argparse.Namespace, parse: Callable[[str], VolumePath], 
             try:
                 await work(args, volume, where)
             except OSError as error:
-                if error.filename is None:  # not from the volume: the output is closed, or its disk is full
+                if error.filename is None:  # not from the volume: stdout is closed, or its disk is full
                     raise
                 await say_what_is_meant(volume, where, error)
                 complain(error)
@@ -110,7 +109,7 @@ async def ls(args: argparse.Namespace, volume: Volume, where: VolumePath) -> Non
 
 
 async def warn_if_empty_copy(volume: Volume, where: VolumePath) -> None:
-    """An empty volume may be a mirror with one empty copy and one full copy. Then say what to do."""
+    """Print advice when the root is empty, since the mirror may have one empty replica and one full one."""
     if (await volume.stat(where)).st_ino == ROOT_GFID.ino:
         for name, what in (await advice(volume.graph)).items():
             print(f"volgraph: {printable(f'{where.spec}: {name}: {what}')}", file=sys.stderr)
@@ -118,7 +117,7 @@ async def warn_if_empty_copy(volume: Volume, where: VolumePath) -> None:
 
 async def _long(volume: Volume, where: VolumePath, name: str, st: os.stat_result, literal: bool) -> str:
     time = when(st.st_mtime_ns // 10**9)
-    if not (st.st_nlink or st.st_ctime_ns):  # only its kind is known
+    if not (st.st_nlink or st.st_ctime_ns):  # only the file type is known
         kind = mode_bits.filemode(st.st_mode)[0]
         return f"{kind}????????? {'?':>5} {'?':>5} {'?':>10} {'?':>{len(time)}} {name_of(name, literal)}"
     shown = await _with_target(volume, where, name, st, literal)
@@ -161,15 +160,17 @@ async def tree(args: argparse.Namespace, volume: Volume, where: VolumePath) -> N
 async def _branches(
     volume: Volume, path: str, lead: str
 ) -> tuple[list[tuple[str, bool, DirEntry[str]]], OSError | None]:
-    """The entries of a directory in reverse order, because `tree` takes the next one from the end. Each has the strokes
-    in front of its name, and whether it is the last one of its directory."""
+    """Return a directory's entries in reverse order, for `tree` to pop, and any listing error.
+
+    Each entry comes with its line prefix and whether it is the last in its directory.
+    """
     found, broken_off = await _entries(volume, path)
     found.sort(key=lambda entry: entry.name, reverse=True)
     return [(lead, number == 0, entry) for number, entry in enumerate(found)], broken_off
 
 
 async def _entries(volume: Volume, path: str) -> tuple[list[DirEntry[str]], OSError | None]:
-    """The entries of a directory, and the error if only a part of it can be read: people see that part, too."""
+    """Return a directory's entries, and the error if the listing broke off. A partial listing is still shown."""
     found: list[DirEntry[str]] = []
     try:
         async for entry in volume.scandir(path):
@@ -204,7 +205,7 @@ async def stat(args: argparse.Namespace, volume: Volume, where: VolumePath) -> N
 
 
 def when(seconds: int) -> str:
-    """Local time, as people read it."""
+    """Format a timestamp as local time."""
     try:
         return strftime("%Y-%m-%d %H:%M:%S", localtime(seconds))
     except (OverflowError, ValueError, OSError):  # a server may send any number
@@ -260,7 +261,7 @@ async def mv(args: argparse.Namespace) -> None:
 
 
 async def goal_of(volume: Volume, source: VolumePath, target: VolumePath) -> VolumePath:
-    """The target. If the target is a directory, the name of the source in it, as cp(1) and mv(1) do it."""
+    """Return the destination. As in cp(1) and mv(1), a directory as target gets the source's name appended."""
     return target.join(last_name(source)) if await is_directory(volume, target) else target
 
 

@@ -1,4 +1,4 @@
-"""What `volgraph heal` prints about a cluster/unify: a line for each finding, and the command that helps."""
+"""The output of `volgraph heal` for a `cluster/unify`: one line per finding, and the commands that fix them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def found_lines(found: Sequence[Finding], spec: SpecWords, path: str = "/", limit: float = math.inf) -> Iterator[str]:
-    """`path`: where was looked. `limit`: so many of a kind get a line, and the others are counted."""
+    """Yield the lines for the findings under `path`. Beyond `limit` per kind, findings are only counted."""
     shown = Counter[str]()
     adopt, lost = spec.command("heal", "--adopt"), sum(each.kind == "lost" for each in found)
     for each in found:
@@ -57,7 +57,7 @@ def found_lines(found: Sequence[Finding], spec: SpecWords, path: str = "/", limi
 
 
 def is_left(found: Sequence[Finding]) -> bool:
-    """Whether anything is left for a person to do."""
+    """Return whether any finding needs the operator's attention."""
     return any(each.kind not in ("adopted", "discarded", "empty", "few", "older", "skipped") for each in found)
 
 

@@ -1,4 +1,4 @@
-"""check, show, explain: what a spec and its types mean. No volume is opened."""
+"""check, show, explain: inspect specs and translator types without opening a volume."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def explain(args: argparse.Namespace) -> int:
 
 
 def _full_name(asked: str, types: Types) -> str:
-    """The type that is asked for by its name, or by the last part of it, as `afr` for `cluster/afr`."""
+    """Resolve a type's full name or its last component, such as `afr` for `cluster/afr`."""
     if asked in types:
         return asked
     ending = [name for name in types if name.rpartition("/")[2] == asked]
@@ -156,7 +156,7 @@ def _full_name(asked: str, types: Types) -> str:
 def _summary(types: Types, name: str) -> str:
     try:
         return summary_of(types[name])
-    except ValueError as error:  # a plugin that does not load: the other types are still listed
+    except ValueError as error:  # a broken plugin must not hide the other types
         return f"({error})"
 
 

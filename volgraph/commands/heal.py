@@ -1,4 +1,4 @@
-"""heal: bring every copy up to date, and carry out what a person decides about conflicts and copies."""
+"""heal: bring every replica up to date, and apply the operator's decisions on conflicts and membership."""
 
 from __future__ import annotations
 
@@ -70,8 +70,10 @@ ABOUT = (
 
 PROGRESS_SECONDS = 0.5
 SHOWN = 20
-"""On a terminal, and while a copy is being filled, so many objects of a kind get a line. The others are counted by
-folder. What is still pending after a heal is so everywhere."""
+"""The number of objects listed per kind, on a terminal or while a replica is filled. The rest are counted by directory.
+
+For objects still pending after a heal, the limit applies to any output.
+"""
 
 
 def register(commands: Any) -> None:
@@ -108,7 +110,7 @@ def register(commands: Any) -> None:
 
 
 def _add_decisions(parser: argparse.ArgumentParser) -> None:
-    """The options by which a person finds and decides what no heal can decide alone."""
+    """Add the options that list and resolve what a heal cannot decide by itself."""
     parser.add_argument(
         "--resolve",
         metavar="RULE",
@@ -196,7 +198,7 @@ async def heal(args: argparse.Namespace) -> int:
     if args.forget:
         return await heal_forget(args, where)
     words = SpecWords(where.spec, spec_options_of(args))
-    # Before the volume is opened: it may be down until the copy is accepted.
+    # Accept before opening the volume, which may be down until the replica is accepted.
     before, old = await _accepted(args, where, words) if args.accept else (None, ())
     adopted = await _namespaces_built(args, where) if args.adopt else []
     limit = SHOWN if (args.accept or sys.stdout.isatty()) and not args.list else math.inf
@@ -212,23 +214,23 @@ async def heal(args: argparse.Namespace) -> int:
             with _saying_how_to_go_on(args):
                 found = adopted + await look_over(volume.graph, where.path, args.adopt, args.keep, not args.info)
                 if not args.info and any(each.kind == "adopted" for each in found):
-                    # Only now do the mirrors below know these files, and find that their copies differ.
+                    # Only now can the mirrors below see these files and find that their replicas differ.
                     again = await _healed(args, volume, where, healed)
                     again.healed[:0] = report.healed
                     again.unlisted += report.unlisted
                     report = again
         except OSError:
-            if report.items and args.format != "json":  # no later heal can tell which names have come back
+            if report.items and args.format != "json":  # a later heal could not report the restored entries
                 healed.end(report.healed)
                 print(*lines_of(report, words, healed=False, limit=limit, all_names=args.list), sep="\n")
             raise
-        # While the volume is open: a client of a server is down as soon as it is closed.
+        # Query while the volume is open: a protocol client goes down as soon as it is closed.
         out, advised, away = kept_out(volume.graph), await advice(volume.graph), _away(volume.graph)
         tree = await present_state(volume.graph)
         missing = missing_children(tree)
         if (missing or not report.clean) and any(node.remote for node in volume.graph.nodes):
-            tree = await state_of(volume.graph)  # with the volumes behind servers
-    all_seen = all(parent.is_mirror for parent, _ in missing)  # else no other child has the files of the missing one
+            tree = await state_of(volume.graph)  # includes the volumes behind servers
+    all_seen = all(parent.is_mirror for parent, _ in missing)  # only a mirror has an offline child's files elsewhere
     if missing and is_tiered(tree):  # an offline child may hide a subtree that needs a heal
         all_seen = False
     status = 0 if report.clean and all_seen and not out and not advised and not is_left(found) else 1
@@ -236,7 +238,7 @@ async def heal(args: argparse.Namespace) -> int:
         print(json.dumps({**report_as_json(report, out, advised, missing), "found": found_as_json(found)}, indent=2))
         return status
     healed.end(report.healed)
-    waiting = limit if args.info or args.list else SHOWN  # what helps stands below, and must not be scrolled away
+    waiting = limit if args.info or args.list else SHOWN  # keep the hints below from being buried
     for line in lines_of(report, words, healed=False, limit=limit, all_names=args.list, pending=waiting):
         print(line)
     if not args.info and (count := versions_among(report.healed)):
@@ -263,7 +265,7 @@ async def heal(args: argparse.Namespace) -> int:
 async def _accepted(
     args: argparse.Namespace, where: VolumePath, words: SpecWords
 ) -> tuple[HealReport, Sequence[OldNames]]:
-    """Accept a copy. Returns what was healed with that, and which names only the disk of the copy had before."""
+    """Accept a replica. Return what that healed, and the entries that only its disk had beforehand."""
     async with entered(without_self_heal(await linked(args, where.spec)), args.wait, brief=True) as graph:
         try:
             with _saying_how_to_go_on(args):
@@ -273,7 +275,7 @@ async def _accepted(
             if error.errno == errno.ENOTCONN and "--forget" in str(error) and (known := await latest(graph)):
                 error.filename = f"{error.filename}; {known}"
             elif error.errno == errno.ENOTCONN and not re.search("cannot be filled|can be accepted", str(error)):
-                error.add_note("when it is back, type this command again")  # it went in the middle
+                error.add_note("when it is back, type this command again")  # it went offline midway
             anyway = words.command("heal", "--accept", args.accept, "--anyway")
             if error.errno == errno.ENODATA and ONLY_FORMER_DISK in str(error):
                 error.add_note(f"Bring that disk back. Only if it is lost for good, or was restored: {anyway}")
@@ -288,7 +290,7 @@ async def _accepted(
 
 
 async def _namespaces_built(args: argparse.Namespace, where: VolumePath) -> list[Finding]:
-    """A mirror of pools that have all lost their namespaces is down. So these are built before it is opened."""
+    """Rebuild lost namespaces before opening the volume. A mirror of pools that all lost theirs is down."""
     spec = without_self_heal(await linked(args, where.spec))
     if not mirrors_pools(spec):
         return []
@@ -298,7 +300,7 @@ async def _namespaces_built(args: argparse.Namespace, where: VolumePath) -> list
 
 
 def _what_helps(report: HealReport, away: Sequence[str], words: SpecWords, go_on: str = "heal again") -> Iterator[str]:
-    """What a person does about the disks before the next heal. `go_on`: what follows when there is room."""
+    """Yield advice on fixing the disks before the next heal. `go_on` is the step to take after freeing space."""
     if report.split_brain and away:
         yield f"before you decide, bring back {', '.join(away)}: a copy that is away may have the right version"
     if unwritable := _that_say(report, errno.EROFS):
@@ -321,20 +323,20 @@ def _what_helps(report: HealReport, away: Sequence[str], words: SpecWords, go_on
 
 
 def _has_damage(report: HealReport) -> bool:
-    """The reason says it, also where another program has healed and sent the report."""
+    """Detect a damaged file system from the reason text, which also works for another process's report."""
     from volgraph.translators.cluster.afr.healing.report import DAMAGED_ON
 
     return any(DAMAGED_ON in item.reason for item in report.failed)
 
 
 def _that_cannot(report: HealReport) -> list[str]:
-    """The copies whose disks have failed to read or write the bytes of a file."""
+    """Return the replicas whose disks failed with EIO while reading or writing file data."""
     said = re.compile(rf"\b(?:not read|not healed|;) on (\S+): {re.escape(os.strerror(errno.EIO))}")
     return sorted({copy for item in report.failed for copy in said.findall(item.reason)})
 
 
 def _that_say(report: HealReport, *codes: int) -> list[str]:
-    """The copies on which a heal has met one of these errors."""
+    """Return the replicas on which the heal hit one of these errnos."""
     found = set[str]()
     for item in (*report.failed, *report.pending):
         for text in map(os.strerror, codes):
@@ -348,7 +350,7 @@ def _that_say(report: HealReport, *codes: int) -> list[str]:
 
 
 def _away(graph: Graph) -> list[str]:
-    """The copies of mirrors that cannot be reached."""
+    """Return the offline replicas of all mirrors."""
     if (owner := owner_of(graph)) is not None:
         return owner.away
     names = children_of_mirrors(graph)
@@ -357,7 +359,7 @@ def _away(graph: Graph) -> list[str]:
 
 @contextmanager
 def _saying_how_to_go_on(args: argparse.Namespace) -> Iterator[None]:
-    """If a person or a signal stops the filling of a copy, say that it is not complete."""
+    """If filling a replica is interrupted, print that it is incomplete and how to resume."""
     try:
         yield
     except anyio.get_cancelled_exc_class():
@@ -368,7 +370,7 @@ def _saying_how_to_go_on(args: argparse.Namespace) -> Iterator[None]:
 
 
 async def _healed(args: argparse.Namespace, volume: Volume, where: VolumePath, healed: HealedLines) -> HealReport:
-    """Heal, and print each object as soon as it is healed, if its path is known by then."""
+    """Heal, printing each object as soon as it is healed if its path is already known."""
 
     def step(report: HealReport) -> None:
         line.healed(len(report.healed))
@@ -383,8 +385,7 @@ async def _healed(args: argparse.Namespace, volume: Volume, where: VolumePath, h
 
 @contextmanager
 def _progress_shown(volume: Volume, title: str) -> Iterator[ProgressLine]:
-    """A line on the terminal, or one a minute elsewhere: how far the heal is, how fast it is, and how long it will
-    take."""
+    """Show a heal's progress, speed and time left: live on a terminal, otherwise once a minute."""
     over = False
 
     async def look(line: ProgressLine) -> None:
@@ -403,7 +404,7 @@ def _progress_shown(volume: Volume, title: str) -> Iterator[ProgressLine]:
 
 @asynccontextmanager
 async def opened_to_heal(args: argparse.Namespace, spec: str) -> AsyncIterator[Volume]:
-    """The volume of a spec. Its mirrors do not heal by themselves: what they healed would not be listed."""
+    """Open a volume with background healing off, since those heals would be missing from the output."""
     async with started(without_self_heal(await linked(args, spec)), args.wait, brief=True) as graph:
         volume = Volume(graph, label=spec)
         try:
@@ -414,7 +415,7 @@ async def opened_to_heal(args: argparse.Namespace, spec: str) -> AsyncIterator[V
 
 @asynccontextmanager
 async def opened_to_look(args: argparse.Namespace, spec: str) -> AsyncIterator[Volume]:
-    """The volume of a spec, whose mirrors do not heal by themselves while it is open."""
+    """Open a volume for inspection, with background healing off."""
     async with entered(without_self_heal(await linked(args, spec)), args.wait, brief=True) as graph:
         if graph.top.state is not State.UP:
             raise not_connected(graph, args.wait)

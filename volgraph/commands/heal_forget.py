@@ -1,4 +1,4 @@
-"""`heal --forget`: a person gives up a copy of a mirror, or a disk of a unify."""
+"""`heal --forget`: permanently give up a mirror's replica or a unify's disk."""
 
 from __future__ import annotations
 
@@ -19,14 +19,17 @@ from .specs import linked
 
 
 async def latest(graph: Graph) -> str:
-    """How new the copies are that are here: what another one has may be newer."""
+    """Describe the newest change on the available replicas, since the missing one may have newer data."""
     newest = await latest_change(graph)
     return f"the latest change on the copies that are here is of {when(newest // 10**9)}" if newest else ""
 
 
 async def heal_forget(args: argparse.Namespace, where: VolumePath) -> int:
-    """Refuses, with ENODATA, if the copies that remain are known to lack something: a person may be about to give up
-    the only whole one."""
+    """Forget a replica or disk.
+
+    Without `--anyway`, raise ENODATA if the remaining replicas are known to lack something, since this may be the only
+    complete one.
+    """
     if args.info or args.verify or args.resolve is not None or args.accept:
         raise Usage("heal --forget does nothing else: type the other options without it")
     in_spec, spec = without_self_heal(await linked(args, where.spec)), SpecWords(where.spec, spec_options_of(args))

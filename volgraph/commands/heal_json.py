@@ -1,4 +1,4 @@
-"""What `volgraph heal --format json` prints: the report, for programs."""
+"""The output of `volgraph heal --format json`."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ def report_as_json(
     advice: Mapping[str, str],
     missing: Iterable[tuple[NodeStatus, NodeStatus]],
 ) -> dict[str, Any]:
-    """A value for `json.dumps`. A byte of a name that is no text becomes one of the characters U+DC80 to U+DCFF, as
-    Python's `os.fsdecode` does it."""
+    """Return the report as a JSON value. Undecodable bytes in names become U+DC80 to U+DCFF, as in `os.fsdecode`."""
     return {
         "healed": list(map(_item, report.healed)),
         "pending": list(map(_item, report.pending)),

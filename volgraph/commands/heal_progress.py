@@ -1,4 +1,4 @@
-"""The line that tells how far a heal is: `42 %, 1,234 of 2,900, 18.3 MiB/s, 3 min left`."""
+"""The progress line of a heal: `42 %, 1,234 of 2,900, 18.3 MiB/s, 3 min left`."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from ..units import human
 
 LINE_SECONDS = 60.0
 LOOKED_BACK = 20
-"""The speed is that since so many looks ago: a heal goes by fits and starts."""
+"""The number of samples over which the speed is averaged, since heals are bursty."""
 
 
 class Speed:
-    """How many bytes a second a growing number grows."""
+    """The moving average rate of a byte counter, per second."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._seen: deque[tuple[float, int]] = deque(maxlen=LOOKED_BACK)
 
     def of(self, count: int) -> float:
-        if self._seen and count < self._seen[-1][1]:  # another heal has begun
+        if self._seen and count < self._seen[-1][1]:  # a new heal has started
             self._seen.clear()
         self._seen.append((self._now(), count))
         (began, before), (now, _) = self._seen[0], self._seen[-1]
@@ -33,7 +33,7 @@ class Speed:
 
 
 class NowAndThen:
-    """Says how far the heal is where no terminal shows it: a line a minute, on stderr."""
+    """Prints progress to stderr once a minute, for output that is not a terminal."""
 
     def __init__(self, title: str, now: Callable[[], float]) -> None:
         self._title = title
@@ -47,7 +47,7 @@ class NowAndThen:
 
 
 class ProgressLine:
-    """What the terminal shows of one heal. `say` shows a text in the place of the last one."""
+    """The progress display of one heal. `say` replaces the displayed text."""
 
     def __init__(self, say: Callable[[str], None], now: Callable[[], float]) -> None:
         self._say = say

@@ -1,4 +1,4 @@
-"""What `volgraph heal` prints: one line for each object, and for each conflict the commands that decide it."""
+"""The text output of `volgraph heal`: one line per object, and the commands that resolve each conflict."""
 
 from __future__ import annotations
 
@@ -34,9 +34,11 @@ def lines_of(
     all_names: bool = False,
     pending: float = math.inf,
 ) -> Iterator[str]:
-    """A line for each object, lines for each conflict, and the counts. `healed` False: without the lines of objects
-    that are healed. More than `limit` objects of one kind, or than `pending` of those that wait, are counted by folder.
-    `all_names`: also of files that only have different owners or modes."""
+    """Yield a line per object, the lines for each conflict, and the totals.
+
+    Healed objects are listed only if `healed` is set. Beyond `limit` objects of one kind, or `pending` pending ones,
+    the rest are counted by directory. With `all_names`, files that differ only in owner or mode are named too.
+    """
     conflicts = list(_conflicts(report.split_brain))
     done = report.healed if healed else ()
     for title, items in (("healed", done), ("pending", report.pending), ("failed", report.failed)):
@@ -58,8 +60,10 @@ def lines_of(
 
 
 def missing_lines(missing: Iterable[tuple[NodeStatus, NodeStatus]], spec: SpecWords) -> Iterator[str]:
-    """`away         part b: nas:/b: Connection refused`, and below it the commands that help. `missing`: each with its
-    parent."""
+    """Yield a line per offline child, followed by the commands that help. `missing` has (parent, child) pairs.
+
+    For example: `away         part b: nas:/b: Connection refused`.
+    """
     for parent, child in missing:
         reason = f": {child.reason}" if child.reason else ""
         back = f" ({ways_back(child).replace(IN_SPEC, f'in {spec.name}')})" if ways_back(child) else ""
@@ -70,7 +74,7 @@ def missing_lines(missing: Iterable[tuple[NodeStatus, NodeStatus]], spec: SpecWo
 
 
 def _name_lines(title: str, word: str, names: Sequence[tuple[HealItem, NameChange]], limit: float) -> Iterator[str]:
-    """`removed      /2020/x.jpg  on b`: what a heal has taken from a copy, or what came back from it."""
+    """Yield lines for entries that a heal removed from a replica or restored from it: `removed  /x.jpg  on b`."""
     more = ByFolder(title)
     found = sorted((os.path.join(_path(item), os.fsdecode(each.path)), f"  {word} {each.copy}") for item, each in names)
     for number, (path, about) in enumerate(found):
@@ -83,16 +87,16 @@ def _name_lines(title: str, word: str, names: Sequence[tuple[HealItem, NameChang
 
 @define(eq=False)
 class HealedLines:
-    """Prints a line for each healed object, and each line once."""
+    """Prints a line for each healed object, without duplicates."""
 
     limit: float
-    """What is healed after so many lines is counted by folder."""
+    """Beyond this many lines, objects are counted by directory."""
     _printed: Counter[str] = field(init=False, factory=Counter)
     _count: int = field(init=False, default=0)
     _more: ByFolder = field(init=False, factory=lambda: ByFolder("healed"))
 
     def show(self, item: HealItem) -> None:
-        """The object has just been healed."""
+        """Print or count an object that has just been healed."""
         line = line_of("healed", item)
         self._printed[line] += 1
         self._count += 1
@@ -102,7 +106,7 @@ class HealedLines:
             self._more.add(_path(item), _about_item(item))
 
     def end(self, items: Iterable[HealItem]) -> None:
-        """`items`: all that were healed, also those of which the path was found only at the end."""
+        """Finish the output. `items` are all healed objects, including those whose path was found only at the end."""
         for item in items:
             line = line_of("healed", item)
             if self._printed[line]:
@@ -140,18 +144,18 @@ class ConflictAt:
 
     @property
     def kind(self) -> tuple[str, str]:
-        """Conflicts of one kind have the same directory and the same reason."""
+        """The grouping key: directory and reason."""
         return os.path.dirname(self.path), self.conflict.reason
 
 
 MANY = 5
-"""More than so many conflicts of one kind are printed, and decided, together. Conflicts of attributes always are."""
+"""More conflicts of one kind than this are printed and resolved as a group. Attribute conflicts always are."""
 OF_MANY = {"it belongs to ": "belong to ", "its mode is ": "have the mode "}
-"""How the reason of a conflict of attributes begins for one file, and how it begins for many."""
+"""Maps the start of an attribute conflict's reason from its singular form to its plural form."""
 
 
 def _conflicts(items: Iterable[HealItem]) -> Iterator[ConflictAt]:
-    """One conflict for each path. A name can be in conflict, and the object at this name too."""
+    """Yield one conflict per path, even if both the entry and the object it names are in conflict."""
     from volgraph.translators.cluster.afr.healing.report import Conflict
 
     seen = set[str]()
@@ -164,7 +168,7 @@ def _conflicts(items: Iterable[HealItem]) -> Iterator[ConflictAt]:
 
 
 def _conflict_lines(conflicts: Sequence[ConflictAt], spec: SpecWords, limit: float, all_names: bool) -> Iterator[str]:
-    """For each conflict a line, and below it a line for each version, with the command that keeps it."""
+    """Yield a line per conflict, then a line per version with the command that keeps it."""
     example = ""
     counts = Counter(each.kind for each in conflicts)
     below = Counter(os.fspath(above) for each in conflicts for above in PurePosixPath(each.path).parents)
@@ -182,7 +186,7 @@ def _conflict_lines(conflicts: Sequence[ConflictAt], spec: SpecWords, limit: flo
             path = group[0].path
             yield printable(f"{'conflict':11}  {path}  ({conflict.reason})")
             about = {each.copy: _about(each) for each in conflict.versions}
-        if not path.startswith("/"):  # no copy has a name for this object: a command could not name it either
+        if not path.startswith("/"):  # the object has no path on any replica, so no command can name it
             continue
         widths = [max(map(len, words), default=0) for words in (about, about.values())]
         for copy, text in about.items():
@@ -209,7 +213,7 @@ def _about(version: Version) -> str:
 
 
 def _of_many(group: Sequence[ConflictAt]) -> str:
-    """`files belong to 1000:1000 on a, to 0:0 on b`"""
+    """Describe a group of conflicts, such as `files belong to 1000:1000 on a, to 0:0 on b`."""
     if not group[0].of_attributes:
         return f"names ({group[0].conflict.reason}); heal --info with the path of one shows its versions"
     kinds = {version.kind for each in group for version in each.conflict.versions}

@@ -1,4 +1,4 @@
-"""How a `Health` is printed: the verdict, the tree, and what to type. It may come from another process."""
+"""Text output of a `Health`, which may come from another process: verdict, node tree and next steps."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def lines_of(health: Health, strokes: Strokes) -> Iterator[str]:
 
 
 def tree_of(top: NodeStatus, strokes: Strokes, said: str = "") -> str:
-    """The state of each node. `said`: what stands above already."""
+    """Draw the state of each node. `said` is the text already printed above the tree."""
     return drawn(
         ("", top),
         describe=lambda each: line_of(each[1], said),
@@ -48,8 +48,10 @@ def command_lines(commands: Sequence[NextCommand]) -> Iterator[str]:
 
 
 def line_of(node: NodeStatus, said: str = "") -> str:
-    """`near (storage/posix) up, suspect, 0.1 ms, 7.5 GiB of 20 GiB free`. The long reason of a cluster is left out if
-    it was `said` just above."""
+    """Format a node: `near (storage/posix) up, suspect, 0.1 ms, 7.5 GiB of 20 GiB free`.
+
+    A cluster's long down reason is omitted if `said` already contains it.
+    """
     reason = "" if node.children and node.state == "down" and node.reason in said else node.reason
     facts = [node.state + (f": {reason}" if reason else ""), *node.health]
     if node.standbys and node.state == "up":
@@ -64,7 +66,7 @@ def line_of(node: NodeStatus, said: str = "") -> str:
 
 
 Placed = tuple[str, NodeStatus]
-"""A node, and the servers behind which it is: names are unique in one graph only."""
+"""A node with the chain of servers that leads to it, since names are unique only within one graph."""
 
 
 def _below(placed: Placed) -> Sequence[Placed]:

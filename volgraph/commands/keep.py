@@ -1,4 +1,4 @@
-"""keep: stay with a volume, and keep it healthy. `serve` does the same, with the functions here."""
+"""keep: hold a volume open and keep it healthy. `serve` shares these functions."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def register(commands: Any) -> None:
 
 
 def add_keeping_options(parser: argparse.ArgumentParser) -> None:
-    """The options of all commands that keep a volume."""
+    """Add the options common to `keep` and `serve`."""
     parser.add_argument(
         "--on-event",
         type=_command,
@@ -113,7 +113,7 @@ def _describes_server(graph: Graph) -> bool:
 
 
 async def _has_turn(args: argparse.Namespace, graph: Graph, signals: AsyncIterator[signal.Signals]) -> bool:
-    """Wait while another program has the disks. False: a signal came first."""
+    """Wait while another process owns the bricks. Return False if a signal arrives first."""
     from ..attaching.turn import turn
     from ..keeping.systemd import ServiceManager
 
@@ -123,7 +123,7 @@ async def _has_turn(args: argparse.Namespace, graph: Graph, signals: AsyncIterat
         text = f"{busy.filename}, which heals the copies meanwhile. This program takes over when that one ends"
         log.warning("%s", text)
         manager = ServiceManager()
-        manager.ready()  # else systemd would end this process after a while
+        manager.ready()  # otherwise systemd's start timeout would kill us
         manager.status(text)
 
     async def wait() -> None:
@@ -145,7 +145,7 @@ async def _has_turn(args: argparse.Namespace, graph: Graph, signals: AsyncIterat
 
 @asynccontextmanager
 async def keeping(args: argparse.Namespace, graph: Graph) -> AsyncIterator[None]:
-    """Open a graph, and keep it. Other programs use the volume through this one."""
+    """Open a graph as its owner and run the daemon tasks. Other processes attach to this one."""
     from ..attaching.taking import owned
     from ..keeping.keep import kept
 
@@ -164,7 +164,7 @@ def _plan(args: argparse.Namespace) -> Plan:
 
 
 def _command(text: str) -> list[str]:
-    """The words of a command, without a shell."""
+    """Split a command into argv without a shell, and check that the program exists."""
     try:
         words = shlex.split(text)
     except ValueError as error:

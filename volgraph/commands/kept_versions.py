@@ -1,5 +1,4 @@
-"""heal --versions: list the other versions of files that heals have kept beside them, and say how a person decides: by
-removing a version, or by putting it in the place of its file."""
+"""heal --versions: list the conflict copies that heals have saved, with commands to remove or restore them."""
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ WITHOUT_FILE = "without a file and perhaps the only copy"
 
 
 class Risk(NamedTuple):
-    """Why a version may be the only copy of the latest work: as said in its line, and after a count."""
+    """Why a conflict copy may hold the only copy of the latest work, worded for one file and for a count."""
 
     of_one: str
     of_many: str
@@ -65,7 +64,7 @@ async def kept_versions(args: argparse.Namespace, where: VolumePath) -> int:
     if found and not args.discard:
         print(*_advice(found, risks.values(), file, own_name, where, words), sep="\n")
     for line in found_lines([each for each in strays if versions_among([each])], words):
-        print(line)  # a cluster/unify shows what a mirror below it has kept from its next heal on
+        print(line)  # a unify lists its mirrors' conflict copies only after its next heal
     return 0
 
 
@@ -77,8 +76,11 @@ def _advice(
     where: VolumePath,
     words: SpecWords,
 ) -> Iterator[str]:
-    """`file`: that of the first version. `own_name`: a free one for the first directory, which is no mere version: its
-    files may be nowhere else."""
+    """Yield the commands that restore or remove conflict copies.
+
+    `file` is the original of the first one. `own_name` is an unused name for the first directory, which is more than a
+    version: its files may exist nowhere else.
+    """
     directories = [path for path, st in found if stat.S_ISDIR(st.st_mode)]
     files = [path for path, st in found if not stat.S_ISDIR(st.st_mode)]
     if files:
@@ -95,7 +97,10 @@ def _advice(
 
 
 async def _free_name_for(volume: Volume, directory: str) -> str:
-    """`mv` would put it into a directory that has the name already. A part of a table keeps its `_`."""
+    """Return an unused name for a saved directory, since `mv` would move it into an existing one.
+
+    Part of a table keeps its leading `_`.
+    """
     from volgraph.translators.cluster.file_names import without_tag
 
     above, kept = os.path.split(directory)
@@ -106,7 +111,7 @@ async def _free_name_for(volume: Volume, directory: str) -> str:
 
 
 async def _risk_of(volume: Volume, version: str, st: os.stat_result) -> Risk | None:
-    """None for a directory, and if the file beside which the version was kept is at least as new."""
+    """Return the risk of discarding a conflict copy. It is None for a directory, or if the original is no older."""
     if stat.S_ISDIR(st.st_mode):
         return None
     try:
@@ -127,7 +132,7 @@ def _file_of(version: str) -> str:
 
 
 async def _real_file_of(volume: Volume, version: str) -> str:
-    """The same, also if the name of the version was shortened."""
+    """Return the path of a conflict copy's original, even if the copy's name was truncated."""
     from volgraph.translators.cluster.file_names import may_be_shortened, may_be_version_of
 
     above, name = os.path.split(version)
@@ -140,15 +145,17 @@ async def _real_file_of(volume: Volume, version: str) -> str:
 
 
 def versions_among(healed: Iterable[HealItem | Finding]) -> int:
-    """How many of these objects are such versions."""
+    """Count the conflict copies among these objects."""
     from volgraph.translators.cluster.file_names import is_kept_version
 
     return sum(is_kept_version(os.path.basename(item.path)) for item in healed if item.path is not None)
 
 
 async def _below(volume: Volume, path: str) -> Sequence[tuple[str, os.stat_result]]:
-    """What has the name of a kept version, at or below a path, or beside the file at this path. A directory that was
-    kept as a whole counts as one."""
+    """Find the conflict copies at or below a path, or those of the file at that path.
+
+    A directory that was saved as a whole counts as one.
+    """
     from volgraph.translators.cluster.file_names import is_kept_version
 
     st = await volume.lstat(path)
@@ -157,7 +164,7 @@ async def _below(volume: Volume, path: str) -> Sequence[tuple[str, os.stat_resul
     is_directory = stat.S_ISDIR(st.st_mode)
     found, todo = [], [path if is_directory else os.path.dirname(path)]
     while todo:
-        with suppress(CopiesDiffer):  # no version in a directory counts before a person has decided about it
+        with suppress(CopiesDiffer):  # skip a directory until its own conflict is resolved
             async for entry in volume.scandir(todo.pop()):
                 if is_kept_version(os.fsencode(entry.name)):
                     if is_directory or _file_of(entry.path) == path:

@@ -1,4 +1,4 @@
-"""heal --lost: list the files of a cluster/unify that no disk has any more, and remove their names."""
+"""heal --lost: list the files of a `cluster/unify` that no disk has any more, and remove their entries."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .specs import opened
 
 
 async def lost_files(args: argparse.Namespace, where: VolumePath) -> int:
-    """While a disk is away nothing counts as lost, and nothing is removed."""
+    """List or discard lost files. While a disk is offline, nothing counts as lost and nothing is removed."""
     words = SpecWords(where.spec, spec_options_of(args))
     async with opened(args, where.spec) as volume:
         try:

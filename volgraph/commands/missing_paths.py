@@ -1,4 +1,4 @@
-"""What a person is told about a path that is not there: which one may be meant, or what has to be made first."""
+"""Hints for a missing path: a similar one that exists, or the directory to create first."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from .arguments import VolumePath
 NOT_MADE = "No such directory (mkdir makes it)"
 NOT_MADE_ABOVE = "The directory above it does not exist (mkdir -p makes it)"
 COMPARED_MAX = 5000
-"""In a directory with more names, only one that differs in case or accents is found: to compare them takes seconds."""
+"""In larger directories fuzzy matching would take seconds, so only differences in case or accents are found."""
 
 
 async def say_what_is_meant(volume: Volume, where: VolumePath, error: OSError) -> None:
-    """If an ENOENT is about this path, add one that is like it."""
+    """If `error` is an ENOENT for this path, add a suggestion to its message."""
     if error.errno != errno.ENOENT or await _is_there(volume, where.path):
         return
     if meant := await _meant(volume, where.path):
@@ -39,7 +39,7 @@ async def saying_what_is_meant(volume: Volume, where: VolumePath) -> AsyncIterat
 
 
 async def say_what_to_make(volume: Volume, new: VolumePath, error: OSError) -> None:
-    """Add to the error about a new path that the directory is missing in which it is to be."""
+    """If a new path failed because its directory is missing, say so in the error's message."""
     path = new.path.rstrip("/")
     if error.errno == errno.ENOTDIR and path != new.path and not await volume.exists(path):
         error.strerror = NOT_MADE
@@ -48,7 +48,7 @@ async def say_what_to_make(volume: Volume, new: VolumePath, error: OSError) -> N
 
 
 async def _meant(volume: Volume, path: str) -> str:
-    """The path of an object, with one name that differs."""
+    """Return an existing path that differs in one component, or ""."""
     here, names = "/", [os.fsdecode(name) for name in components(os.fsencode(path))]
     for depth, name in enumerate(names, 1):
         below = os.path.join(here, name)
@@ -79,5 +79,5 @@ def _like(name: str, others: Sequence[str]) -> str:
 
 
 def _plain(name: str) -> str:
-    """Without capitals and accents."""
+    """Fold case and strip accents."""
     return "".join(char for char in normalize("NFKD", name) if not combining(char)).casefold()

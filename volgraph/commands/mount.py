@@ -1,4 +1,4 @@
-"""mount: a volume as a directory that every program can use."""
+"""mount: make a volume available as a directory."""
 
 from __future__ import annotations
 
@@ -19,8 +19,10 @@ from .mount_options import apply_options, parse_options
 from .running import run
 
 STAYS_SECONDS = 0.5
-"""A mount that is to go on in the background must last so long first. Nobody sees it end afterwards, and what programs
-write then lands on the disk below the directory."""
+"""How long a background mount must survive before the command reports success.
+
+Nobody would notice it exit later, and writes would then land on the file system underneath the mount point.
+"""
 
 
 def register(commands: Any) -> None:
@@ -65,7 +67,7 @@ def start(args: argparse.Namespace) -> int:
 
 
 async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
-    """Until the directory is unmounted, or a signal comes."""
+    """Serve the mount until it is unmounted or a signal arrives."""
     from ..fetching import SCHEME
     from ..keeping.staleness import look_for_stale_copies
     from ..keeping.states import tell_states
@@ -78,7 +80,7 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
 
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     graph = one_volume(await linked(args, args.spec), args.spec)
-    usable(graph, args.directory)  # says at once what is wrong, and not after a long wait
+    usable(graph, args.directory)  # fail early, not after waiting for the volume
     source = args.spec if args.spec.startswith(SCHEME) else os.path.abspath(args.spec)
     how = {"cache": args.cache, "read_only": args.read_only, "allow_other": args.allow_other, "flags": args.flags}
     with ExitStack() as last:
@@ -91,7 +93,7 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
                     mounted(volume.graph, args.directory, source=source, options=spec_options_of(args), **how) as mount,
                     anyio.create_task_group() as ends,
                 ):
-                    last.enter_context(mount.sign.dup())  # until the volume is closed, too
+                    last.enter_context(mount.sign.dup())  # hold the liveness socket until the volume is closed
                     if args.background:
                         await anyio.sleep(STAYS_SECONDS)
                     waits = sys.stdout.isatty() and not args.background

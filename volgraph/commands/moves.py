@@ -1,4 +1,4 @@
-"""drain and balance: move files between the disks of a cluster/unify, while programs use them."""
+"""drain and balance: migrate files between the disks of a `cluster/unify` while it is in use."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ABOUT = (
     " where it was. A file that stays gets a line with the reason, and the exit status is 1."
 )
 SHOWN = 20
-"""Of so many files that stay for the same reason, each gets a line."""
+"""The number of unmoved files that are listed per reason."""
 
 
 def register(commands: Any) -> None:
@@ -119,7 +119,7 @@ def _print(moved: Moved) -> None:
 
 @contextmanager
 def _saying_how_to_go_on(command: str) -> Iterator[None]:
-    """If a person or a signal stops the work."""
+    """If the work is interrupted, print the command that resumes it."""
     try:
         yield
     except anyio.get_cancelled_exc_class():
@@ -129,8 +129,10 @@ def _saying_how_to_go_on(command: str) -> Iterator[None]:
 
 @contextmanager
 def _progress(title: str, has_end: bool) -> Iterator[Callable[[Moved], None]]:
-    """A line on the terminal: how far it is, how fast, and how long it will take. A balance cannot tell how much is to
-    do: that depends on the sizes of the files that it meets."""
+    """Show progress, speed and time left on the terminal.
+
+    A balance has no known total (`has_end` is false), because that depends on the sizes of the files it encounters.
+    """
     with at_work(title) as say:
         speed = Speed(time.monotonic)
 

@@ -1,4 +1,4 @@
-"""new: make a package with one translator, an example spec and tests; or with a program that writes files."""
+"""new: scaffold a package with a translator, an example spec and tests, or with a crash-safe program."""
 
 from __future__ import annotations
 
@@ -166,7 +166,7 @@ def register(commands: Any) -> None:
 
 
 def new(args: argparse.Namespace) -> None:
-    """Make a package: a translator, or a program that survives a loss of power."""
+    """Create a package with a translator, or with a program that survives power loss."""
     name: str = args.name
     if not NAME.fullmatch(name) or len(name) > NAME_MAX:
         raise Usage(f"{name}: write a name in small letters, digits and single hyphens, such as my-cipher")
@@ -186,13 +186,13 @@ def new(args: argparse.Namespace) -> None:
 
 
 def type_of(name: str) -> str:
-    """A name that no spec uses with another meaning. A built-in type would even be used in place of the new one."""
+    """Return a type name that is not already in use. A built-in type of the same name would shadow the new one."""
     plain = f"features/{name}"
     return f"features/my-{name}" if plain in (*BUILT_IN, *KNOWN_TO_GLUSTERFS, *KEEPERS_OF_DATA) else plain
 
 
 def files_of(name: str) -> dict[str, str]:
-    """The texts of the package, by file name."""
+    """Return the package's contents by file name."""
     module = "volgraph_" + name.replace("-", "_")
     words = {
         "name": name,

@@ -1,4 +1,4 @@
-"""A command has begun a new mirror: the disks of an older one may not be mounted."""
+"""A warning for a newly initialised mirror, since the disks of an existing one may just be unmounted."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from volgraph.volspec.errors import printable
 
 
 async def warn_if_new(graph: Graph, spec: str) -> None:
-    """Only if the mirror is empty: directories that were in use before are certainly there."""
+    """Warn if a new mirror was started and is empty. If it has files, the directories in use are evidently there."""
     if all(node.type_name != "cluster/afr" for node in graph.nodes):
         return
     from volgraph.graph.whole_listing import NO_FILES
@@ -19,7 +19,7 @@ async def warn_if_new(graph: Graph, spec: str) -> None:
 
     if not any(afr.known.began_new for afr in graph.find(Afr)):
         return
-    names = set[bytes]()  # also of files that only a person has put there: no listing of the volume has these yet
+    names = set[bytes]()  # read the replicas directly: the volume does not list files added out of band yet
     for copy in copies_below(graph.top):
         with suppress(OSError):
             names |= {entry.name for entry in await entries_of(copy, Call(), ROOT_GFID)}

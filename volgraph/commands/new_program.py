@@ -1,4 +1,4 @@
-"""new --program: a program that saves a file, and a test that takes it through losses of power."""
+"""new --program: templates for a program that saves a file, and for its power-loss test."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ Take an `os.fsync` out of `{module}.py`, and `pytest` tells which call is lost.
 
 
 def files_of(name: str) -> dict[str, str]:
-    """The texts of the package, by file name."""
+    """Return the package's contents by file name."""
     module = name.replace("-", "_")
     texts = {"pyproject.toml": PYPROJECT, f"{module}.py": MODULE, f"test_{module}.py": TEST, "README.md": README}
     return {path: text.format(name=name, module=module) for path, text in texts.items()}

@@ -1,4 +1,4 @@
-"""What `cp --copy` reads from: one copy of a mirror, without the mirror above it that would refuse a part of a file."""
+"""The source of `cp --copy`: one replica, read without the mirror that would refuse an incomplete file."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ..healing.distributed import leads_to
 
 
 def marks_of_parts(graph: Graph, copy: str) -> list[str]:
-    """The keys by which the mirrors above a copy mark a file there that is not complete."""
+    """Return the xattr keys with which the mirrors above a replica flag an incomplete file."""
     from volgraph.translators import Afr
     from volgraph.translators.cluster.afr.changelog import Field
 
@@ -26,8 +26,11 @@ def marks_of_parts(graph: Graph, copy: str) -> list[str]:
 
 @define
 class OneCopy(VolumeTree):
-    """A part is copied all the same, as it may be all that is left. But it is named: it may look like a whole file.
-    A link file of a distribute is refused: it would look like an empty one."""
+    """The tree of one replica.
+
+    An incomplete file is copied, as it may be all that is left, but with a warning, as it may look complete. A
+    distribute link file is refused, because it would look like an empty file.
+    """
 
     marks: Sequence[str] = ()
     parts: int = field(init=False, default=0)
@@ -45,7 +48,7 @@ class OneCopy(VolumeTree):
             yield reader
 
     async def _is_part(self, gfid: Gfid) -> bool:
-        with suppress(OSError):  # the reads tell what is wrong
+        with suppress(OSError):  # the reads will report any error
             found = await self.volume.graph.top.lookup(Call(xdata=dict.fromkeys(self.marks, 1)), Loc(gfid))
             values = map((found.xdata or {}).get, self.marks)
             return any(isinstance(value, bytes) and any(value) for value in values)

@@ -1,4 +1,4 @@
-"""The markdown page of a translator type. This writes the pages of all built-in types into docs/translators:
+"""Markdown reference pages for translator types. To regenerate those of all built-in types:
 
 python -m volgraph.commands.pages docs/translators
 """
@@ -22,13 +22,13 @@ MADE = "<!-- Made by `python -m volgraph.commands.pages docs/translators` from t
 
 
 def example_of(cls: type[Translator]) -> str:
-    """The example volume in a docstring; "" if there is none."""
+    """Return the example volume in a class's docstring, or ""."""
     found = EXAMPLE.search((inspect.getdoc(cls) or "") + "\n")
     return textwrap.dedent(found[0]).strip() + "\n" if found else ""
 
 
 def page(title: str, names: list[str], cls: type[Translator]) -> str:
-    """The page of one class. `names` are its type names."""
+    """Return the page for one class. `names` are its type names."""
     doc = (inspect.getdoc(cls) or "No description.") + "\n"
     found = EXAMPLE.search(doc)
     before, after = (doc[: found.start()], doc[found.end() :]) if found else (doc, "")
@@ -84,7 +84,7 @@ def _cell(text: str) -> str:
     return text.replace("|", "\\|").replace("*", "\\*")
 
 
-# --- all of them -----------------------------------------------------------------------------------------------------
+# --- all built-in types ----------------------------------------------------------------------------------------------
 
 
 def by_class(types: Mapping[str, type[Translator]]) -> dict[type[Translator], list[str]]:
@@ -95,12 +95,12 @@ def by_class(types: Mapping[str, type[Translator]]) -> dict[type[Translator], li
 
 
 def home_of(cls: type[Translator]) -> str:
-    """The type name of a built-in class, made from the place of its module: `cluster/afr`."""
+    """Return the type name of a built-in class, such as `cluster/afr`, derived from its module path."""
     return "/".join(cls.__module__.replace("_", "-").split(".")[2:4])
 
 
 def pages() -> dict[str, str]:
-    """The pages of all built-in types, and their index, by file name."""
+    """Return the pages of all built-in types, and their index, by file name."""
     classes = {cls: names for cls, names in by_class(Types()).items() if cls.__module__.startswith("volgraph.")}
     made = {_file(cls): MADE + page(home_of(cls), names, cls) for cls, names in classes.items()}
     return {**made, INDEX: MADE + index(classes)}

@@ -1,4 +1,4 @@
-"""What a command line says wrong, in one line that names what was meant."""
+"""Argument parsers that report errors in one line, with suggestions."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NEGATIVE = re.compile(r"-\.?\d")
 
 
 class OneLineParser(argparse.ArgumentParser):
-    """Reports a wrong command line in one line, without the usage."""
+    """A parser that reports errors in one line, without the usage text."""
 
     def error(self, message: str) -> NoReturn:
         from volgraph.volspec.errors import printable
@@ -26,7 +26,7 @@ class OneLineParser(argparse.ArgumentParser):
         return [name for action in self._actions for name in action.option_strings]
 
     def require_option(self, word: str) -> None:
-        """Refuse what looks like an option, and is none."""
+        """Exit with an error if `word` is not a known option."""
         name, dashes = word.partition("=")[0], word[:2] == "--"
         if any(option.startswith(name) if dashes else option == name[:2] for option in self.options):
             return
@@ -38,12 +38,12 @@ class OneLineParser(argparse.ArgumentParser):
 
 
 class CommandParser(OneLineParser):
-    """The parser of one command."""
+    """The parser of one subcommand."""
 
     _words: Sequence[str] = ()
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """Without this, argparse would take the word behind a mistyped option for a spec, and complain of that one."""
+        """Reject unknown options first. Otherwise argparse would take their value for a spec and complain about it."""
         self._words = list(args)
         for word in takewhile(lambda word: word != "--", self._words):
             if word[:1] == "-" and word != "-" and " " not in word and not NEGATIVE.match(word):
@@ -59,7 +59,7 @@ class CommandParser(OneLineParser):
         super().error(message)
 
     def _spec_as_value(self) -> str:
-        """`heal --accept photos.vol` lacks the name of the copy, and not the spec."""
+        """Explain a missing option value: `heal --accept photos.vol` lacks the replica's name, not the spec."""
         for option, word in pairwise(self._words):
             action = self._option_string_actions.get(option)
             if action is not None and action.nargs is None and os.path.isfile(word.partition(":/")[0]):
@@ -68,7 +68,7 @@ class CommandParser(OneLineParser):
 
 
 def close_to(word: str, known: Collection[str]) -> str:
-    """`: did you mean --accept?`, if a known word is like this one."""
+    """Return a suggestion such as `: did you mean --accept?`, or "" if no known word is similar."""
     from difflib import get_close_matches
 
     plain = {each.lstrip("-"): each for each in known if len(each) > 2}
@@ -77,7 +77,7 @@ def close_to(word: str, known: Collection[str]) -> str:
 
 
 class ShowVersion(argparse.Action):
-    """Reads the version only for --version: reading it takes longer than the rest of the command line."""
+    """Looks up the version only for --version, because that is slower than parsing the whole command line."""
 
     def __call__(self, parser: argparse.ArgumentParser, *ignored: object) -> None:
         from .. import __version__

@@ -1,4 +1,4 @@
-"""Running the coroutine of a command, until it is done or a signal ends it."""
+"""Running a command's coroutine until it returns or a signal stops it."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from . import collector
 
 
 class EndedBySignal(Exception):
-    """A signal ended the command. The argument is the number of the signal."""
+    """A signal stopped the command. The argument is the signal number."""
 
 
 class WithoutTraceback(logging.Formatter):
-    """For the terminal of a command that keeps no log: a person gets one line for each fault."""
+    """Omits tracebacks, so that a command without a log prints one line per error."""
 
     def formatException(self, ei: object) -> str:
         return ""
@@ -28,7 +28,7 @@ class WithoutTraceback(logging.Formatter):
 def run(work: Callable[..., Awaitable[Any]], *args: object) -> Any:
     """Run a command's coroutine on asyncio, with uvloop if it is installed.
 
-    SIGTERM and SIGHUP cancel the coroutine. So volumes are still closed, and temporary files removed.
+    SIGTERM and SIGHUP cancel the coroutine, so volumes are still closed and temporary files removed.
     """
     if logging.lastResort is not None:
         logging.lastResort.setFormatter(WithoutTraceback())
@@ -45,7 +45,7 @@ async def _until_signal(work: Callable[..., Awaitable[Any]], *args: object) -> A
     loop = asyncio.get_running_loop()
     loop.call_later(collector.SHORT_SECONDS, collector.resume)
     for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is signal.SIG_DFL:  # nohup ignores SIGHUP, and that must stay so
+        if signal.getsignal(number) is signal.SIG_DFL:  # keep SIGHUP ignored under nohup
             loop.add_signal_handler(number, end, number)
     with scope:
         return await work(*args)

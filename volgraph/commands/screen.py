@@ -1,4 +1,4 @@
-"""Output for people. On a terminal it is drawn with rich, if that is installed; otherwise it is plain text."""
+"""Human-readable output: drawn with rich on a terminal if that is installed, otherwise plain text."""
 
 from __future__ import annotations
 
@@ -15,17 +15,20 @@ from volgraph.volspec.errors import printable
 from ..shell_words import quoted
 
 NODE_MATTERS = (errno.ENOTCONN, errno.EIO, errno.ENOSPC)
-"""For these errors the node that raised them is printed too: it tells a person where to look."""
+"""Errors that are printed with the node that raised them, so that the user knows where to look."""
 
 
 def name_of(name: str, literal: bool = False) -> str:
-    """A name to be printed. On a terminal it is quoted as GNU ls does it, because a terminal would obey control
-    characters in it. With `literal`, or if a program reads the output, it is printed as it is."""
+    """Format a file name for output.
+
+    On a terminal it is quoted as by GNU ls, so that control characters are not interpreted. With `literal`, or if
+    stdout is not a terminal, it is unchanged.
+    """
     return quoted(name) if sys.stdout.isatty() and not literal else name
 
 
 def describe(error: OSError) -> str:
-    """An error in one line: `mirror.vol:/a: No such file or directory`."""
+    """Format an error as one line: `mirror.vol:/a: No such file or directory`."""
     text = error.strerror or str(error) or type(error).__name__
     if text.startswith(of_sockets := os.strerror(errno.ENOTCONN)):  # the reason may follow
         text = "it cannot be reached now" + text.removeprefix(of_sockets)
@@ -46,7 +49,7 @@ def complain(error: OSError) -> None:
 
 
 def watched() -> bool:
-    """Is there a terminal, and is rich installed to draw on it?"""
+    """Return whether the output is a terminal and rich is installed."""
     return sys.stdout.isatty() and sys.stderr.isatty() and find_spec("rich") is not None
 
 
@@ -73,8 +76,10 @@ def table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 @contextmanager
 def progress(title: str, total: int | None = None) -> Iterator[Callable[[str, int], None]]:
-    """A progress bar, if a person is watching. Call the result with each path, and the bytes copied since the last
-    call. `total`: all bytes, if that is known."""
+    """Show a progress bar on a terminal. `total` is the number of bytes, if known.
+
+    Yield a function to call with each path and the bytes copied since the previous call.
+    """
     if not watched():
         yield lambda path, size: None
         return
@@ -96,8 +101,10 @@ def progress(title: str, total: int | None = None) -> Iterator[Callable[[str, in
 
 @contextmanager
 def at_work(title: str, elsewhere: Callable[[str], None] = lambda text: None) -> Iterator[Callable[[str], None]]:
-    """A clock with a text, if a person is watching. Call the result with each new text; `elsewhere` gets it if nobody
-    is."""
+    """Show a spinner, a status text and the elapsed time on a terminal.
+
+    Yield a function that sets the text. Without a terminal, yield `elsewhere` instead.
+    """
     if not watched():
         yield elsewhere
         return

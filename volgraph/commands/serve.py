@@ -37,7 +37,7 @@ def register(commands: Any) -> None:
 
 
 async def serve(args: argparse.Namespace) -> int:
-    """Mirrors among the nodes are kept as `volgraph keep` does it."""
+    """Serve the spec's volumes, and keep its mirrors healthy as `volgraph keep` does."""
     from volgraph.translators.protocol.server import Server
 
     from ..keeping.events import logging_to_stderr
@@ -55,11 +55,11 @@ async def serve(args: argparse.Namespace) -> int:
             server.spec_words = (args.spec, *redacted(spec_options_of(args)))
     with logging_to_stderr(), anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with keeping(args, graph):
-            for warning in unsaid_warnings(graph):  # not before an error that is about something else
+            for warning in unsaid_warnings(graph):  # only now, so that they cannot obscure a startup error
                 log.warning("%s", _abridged(warning))
             for server in servers:
                 exports = ", ".join(child.name for child in server.children)
-                # The line and its end in one write: else the lines of servers that share an output would mix.
+                # Write the line and its newline together, or servers that share an output would interleave.
                 print(f"serving {exports} on {server.bind_address}:{server.port}\n", end="", flush=True)
             async for _ in signals:
                 break
@@ -74,7 +74,7 @@ def _abridged(warning: str) -> str:
 
 
 def unsaid_warnings(graph: Graph) -> list[str]:
-    """What is odd about the spec. Clients have told the log about their passwords when they started."""
+    """Return the spec's warnings, except those about passwords, which clients logged when they started."""
     from volgraph.translators.protocol.certificates import SHOWN_PASSWORD
     from volgraph.translators.protocol.client import Client
 

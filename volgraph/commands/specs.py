@@ -21,7 +21,7 @@ from .arguments import WAIT_SECONDS, Usage, is_same_spec
 
 
 def params(args: argparse.Namespace) -> dict[str, str]:
-    """The values that --set gives, by name."""
+    """Return the values given with --set, by name."""
     pairs = [text.partition("=") for text in args.params]
     for name, equals, value in pairs:
         if not name or not equals:
@@ -31,7 +31,7 @@ def params(args: argparse.Namespace) -> dict[str, str]:
 
 
 def plugins(args: argparse.Namespace) -> dict[str, type[Translator]]:
-    """The classes that --plugin names, by type name. Their modules may lie in the current directory."""
+    """Load the --plugin classes, by type name. Their modules may be in the current directory."""
     found: dict[str, type[Translator]] = {}
     if args.plugin and os.getcwd() not in sys.path:
         sys.path.append(os.getcwd())
@@ -46,19 +46,18 @@ def plugins(args: argparse.Namespace) -> dict[str, type[Translator]]:
 
 
 def type_name(cls: type[Translator]) -> str:
-    """The type name of a plugin: its `type_name`, or else `features/` and the name of the class: `UpperCase` is
-    `features/upper-case`."""
+    """Return a plugin's `type_name`, or derive one from its class: `UpperCase` becomes `features/upper-case`."""
     kebab = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "-", cls.__name__).lower()
     return cls.declared_type or f"features/{kebab}"
 
 
 def patient(args: argparse.Namespace) -> bool:
-    """True if --wait was given."""
+    """Return whether --wait was given."""
     return getattr(args, "patient", False)
 
 
 async def read(args: argparse.Namespace, spec: str) -> Spec:
-    """The spec of a file, or of a server."""
+    """Load a spec from a file, or fetch it from a server."""
     if spec.startswith(SCHEME):
         wait = getattr(args, "wait", WAIT_SECONDS)
         fetch = fetched_when_started if patient(args) else fetched
@@ -67,7 +66,7 @@ async def read(args: argparse.Namespace, spec: str) -> Spec:
 
 
 async def linked(args: argparse.Namespace, spec: str, serve: bool = False) -> Graph:
-    """The graph of a spec, not started. Unless `serve`, it binds no port and its top is the exported volume."""
+    """Return a spec's graph, not started. Unless `serve`, it binds no port and its top is the exported volume."""
     source = await read(args, spec) if spec.startswith(SCHEME) else spec
     try:
         graph = graph_of(source, args.top, params(args), plugins(args), args.dialect, serve=serve)
@@ -83,7 +82,7 @@ async def linked(args: argparse.Namespace, spec: str, serve: bool = False) -> Gr
 
 
 def from_stdin(args: argparse.Namespace) -> Graph:
-    """The graph of the spec on stdin, not started. Relative paths in it begin in the current directory."""
+    """Return the graph of the spec on stdin, not started. Relative paths resolve against the current directory."""
     text = sys.stdin.buffer.read(FILE_SIZE_MAX + 1)
     if not text.strip():
         raise Usage("-: there is nothing on stdin: write `volgraph ... - <SPEC`, or name the file")
@@ -106,14 +105,14 @@ def one_volume(graph: Graph, spec: str) -> Graph:
 
 @asynccontextmanager
 async def opened(args: argparse.Namespace, spec: str) -> AsyncIterator[Volume]:
-    """The volume of a spec. Its errors name `SPEC:/path`."""
+    """Open a spec's volume. Its errors name paths as `SPEC:/path`."""
     async with volume_on(one_volume(await linked(args, spec), spec), args.wait, spec, brief=True) as volume:
         yield volume
 
 
 @asynccontextmanager
 async def volumes(args: argparse.Namespace) -> AsyncIterator[Callable[[str], Awaitable[Volume]]]:
-    """A function that returns the volume of a spec. Each spec is opened once, even if several paths are in it."""
+    """Yield a function that returns a spec's volume. Each spec is opened only once."""
     async with AsyncExitStack() as stack:
         found: dict[str, Volume] = {}
 

@@ -1,4 +1,4 @@
-"""status: is all well with a volume, and what does a person type if not?"""
+"""status: report a volume's health, and the commands that fix any problems."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from .specs import linked
 
 WATCH_SECONDS = 2.0
 HOME, CLEAR_LINE, CLEAR_BELOW = "\x1b[H", "\x1b[K", "\x1b[K\x1b[J"
-"""What a terminal obeys: to the first line; clear the rest of this one; clear all below."""
+"""ANSI escapes: cursor to the top, clear to the end of the line, clear to the end of the screen."""
 
 
 def register(commands: Any) -> None:
@@ -56,12 +56,12 @@ def register(commands: Any) -> None:
 
 
 async def status(args: argparse.Namespace) -> int:
-    """Works for a volume that is down, too."""
+    """Print the volume's status. This also works if the volume is down."""
     check = args.check or args.strict
     if check + args.watch + (args.format != "tree") > 1:
         flag = "--strict" if args.strict else "--check"
         raise Usage(f"status: {flag}, --watch and --format json exclude each other: type one of them")
-    if args.spec.endswith(":/") and not os.path.lexists(args.spec):  # as the other commands take it
+    if args.spec.endswith(":/") and not os.path.lexists(args.spec):  # accept `SPEC:/`, like the other commands
         args.spec = args.spec.removesuffix(":/")
     if args.watch:
         await _watch(args)
@@ -97,8 +97,11 @@ async def _health(args: argparse.Namespace) -> Health:
 
 
 async def _watch(args: argparse.Namespace) -> NoReturn:
-    """Look again and again, until a signal ends it. In between the disks are free for other programs. If one of them
-    has the disks with another spec, that is the news."""
+    """Poll the status until a signal arrives.
+
+    The bricks are released between polls. If another process holds them with a different spec, that error is shown as
+    the status.
+    """
     last: object = None
     while True:
         try:
@@ -118,7 +121,10 @@ async def _watch(args: argparse.Namespace) -> NoReturn:
 
 
 def _news(health: Health) -> object:
-    """What makes a new line. While a node is away, the reason does not: each look tells it in words of its own, as one
-    has seen the copy go, and the next one finds it gone."""
+    """Return the value whose change prints a new line.
+
+    It excludes the reason why a node is offline, because that varies between polls: one sees the replica go, the next
+    finds it gone.
+    """
     away = [node.name for node in with_served(health.tree) if node.state != "up"]
     return (health.verdict, away) if away else health.sentence

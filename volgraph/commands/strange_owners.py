@@ -1,4 +1,4 @@
-"""Files on the disks of an ordinary user that belong to another one, such as root: the user cannot heal them."""
+"""Hints for brick files that an unprivileged user cannot heal because another user, such as root, owns them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ REFUSED = (os.strerror(errno.EPERM), os.strerror(errno.EACCES))
 
 
 def strange_owners(graph: Graph, report: HealReport) -> Iterator[str]:
-    """For each brick on this machine: whose files a heal has failed at, and the command that gives them to the user."""
+    """For each local brick with such failures, yield the files' owner and the `chown` command that fixes them."""
     paths = [item.path for item in report.failed if item.path and item.reason.rstrip(")").endswith(REFUSED)]
     if not paths or not os.geteuid():
         return

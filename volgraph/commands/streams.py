@@ -1,4 +1,4 @@
-"""stdin, stdout and stderr, as every command needs them. This file imports little: it is loaded for `--help`, too."""
+"""Setup of the standard streams. Keep the imports light: this module is also loaded for `--help`."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ import sys
 
 
 def open_streams() -> None:
-    """Make sure that stdin, stdout and stderr are open, and that every file name can be printed.
+    """Ensure that stdin, stdout and stderr are open, and that any file name can be printed.
 
-    If one of them is closed, the next file or socket would get its number, and messages would be written there. A file
-    name that is not text, or that the encoding of the stream lacks, is printed as its bytes.
+    If one were closed, the next file or socket would get its descriptor and receive our messages. A name that the
+    stream cannot encode is printed as its bytes.
     """
     for number, name, mode in ((0, "stdin", "r"), (1, "stdout", "w"), (2, "stderr", "w")):
         try:
             os.fstat(number)
         except OSError:
-            os.open(os.devnull, os.O_RDWR)  # gets the lowest free number, which is this one
+            os.open(os.devnull, os.O_RDWR)  # gets the lowest free descriptor, which is this one
             setattr(sys, name, os.fdopen(number, mode, closefd=False))
     codecs.register_error("as-bytes", _as_bytes)
     for stream in (sys.stdout, sys.stderr):

@@ -1,4 +1,4 @@
-"""Many objects in a few lines: how many there are in each folder."""
+"""Summaries of many objects as counts per directory."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from volgraph.volspec.errors import printable
 
 FOLDERS_SHOWN = 20
-"""With more folders than that, the deepest are counted as part of those above."""
+"""With more directories than this, the deepest are merged into their parents."""
 
 
 class ByFolder:
-    """Counts objects of one kind. `about` is what else their lines say, such as the copy that is blamed."""
+    """Counts objects of one kind by directory and `about`, the rest of their line, such as the blamed replica."""
 
     def __init__(self, title: str) -> None:
         self._title = title

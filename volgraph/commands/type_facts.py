@@ -1,4 +1,4 @@
-"""Facts about a translator type, in words: for `volgraph explain` and for the pages in docs/translators."""
+"""Descriptions of a translator type, for `volgraph explain` and the pages in docs/translators."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def listed(capabilities: frozenset[Any]) -> str:
 
 
 MISSING_MAX = 3
-"""If a type handles all fops but so many, the missing ones are listed instead."""
+"""If a type handles all but this many fops, the exceptions are listed instead."""
 
 
 def fops_of(cls: type[Translator]) -> str:
@@ -44,7 +44,7 @@ def fops_of(cls: type[Translator]) -> str:
 
 
 def default_of(option: Option) -> str:
-    """The default of an option, as a spec would write it."""
+    """Format an option's default as a spec would write it."""
     value = option.default
     if option.required:
         return "required"

@@ -1,4 +1,4 @@
-"""unmount: take the directory of a mounted volume away."""
+"""unmount: unmount a volume."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from ..mounting.mount_points import MountPoint
 
 SETTLING_SECONDS = 60.0
-"""How long to wait for the program that has served the mount. It waits itself for what is under way."""
+"""How long to wait for the mount's process to exit. It first finishes the operations in flight."""
 SILENT_SECONDS = 2.0
-"""After this time a person is told what the command waits for."""
+"""After this time the command prints what it is waiting for."""
 USERS_SHOWN = 5
 
 
@@ -44,7 +44,7 @@ def unmount(args: argparse.Namespace) -> int:
     if point.type != TYPE:
         raise OSError(errno.EINVAL, f"this is a mount of type {point.type}: type `umount`", args.directory)
     if f"{os.getcwd()}/".startswith(f"{place}/"):
-        os.chdir("/")  # else this command would itself be what uses the directory
+        os.chdir("/")  # otherwise this process would keep the mount busy
     dead, servers = is_dead(point), signs_of_life(point)
     try:
         mount_calls.unmount(place, detach=dead or args.force, abort=dead or args.force)
@@ -60,7 +60,7 @@ def unmount(args: argparse.Namespace) -> int:
 
 
 def _wait_for_end(point: MountPoint, servers: set[bytes], directory: str) -> None:
-    """So that the next program that opens the volume finds its disks free, and no change half made."""
+    """Wait for the mount's process to exit, so that the next user finds the bricks unlocked and no change half done."""
     from ..attaching.owners_process import is_stopped
     from ..mounting.signs_of_life import servers as still_serving
 

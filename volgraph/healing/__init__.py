@@ -1,10 +1,13 @@
-"""Healing every mirror (cluster/afr) of a graph.
+"""Healing all mirrors (`cluster/afr`) of a graph.
 
-`rounds` heals, and `subtrees` asks servers to heal the mirrors behind them.
-`decisions` carries out an operator's decisions. `reports` says what is still to be healed, with the
-versions of each conflict from `conflicts`. `copies` reads each copy by itself. `came_back` lists what an old disk
-brings back. `mirrored_pools` makes way for files that a pool has lost. `ejecting` lets go of a disk.
-`distributed` looks at what the mirrors below a distribute cannot know.
+- `rounds` heals, and `subtrees` asks servers to heal the mirrors behind them.
+- `decisions` applies the operator's decisions.
+- `reports` lists pending heals, with the versions of each conflict from `conflicts`.
+- `copies` reads replicas individually.
+- `came_back` lists the entries that an old disk restores.
+- `mirrored_pools` lets a mirror restore files that a pool has lost.
+- `ejecting` releases a disk.
+- `distributed` handles what the mirrors below a distribute cannot see.
 """
 
 from .came_back import OldNames, add_those_that_came_back, names_only_on

@@ -1,7 +1,7 @@
-"""Names that come back from an old disk, listed whoever heals them.
+"""Reports the entries that an old disk restores, whichever client heals them.
 
-Behind servers, every program that has the volume open heals, and no other one hears of it. So before the disk takes
-part, it is noted which names it alone has. After the heal, those have come back that another copy has now, too.
+With bricks behind servers, every client heals, and none is notified of another's heals. So the entries that only the
+old disk has are recorded before it becomes active. Those that another replica has after the heal were restored.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 @frozen
 class OldNames:
-    """Names in one directory that only the disk of `copy` has, each with its object."""
+    """The entries of one directory that only replica `copy` has, with their gfids."""
 
     mirror: str
     copy: str
@@ -31,7 +31,7 @@ class OldNames:
 
 
 async def names_only_on(graph: Graph, copy: str) -> Sequence[OldNames]:
-    """Empty if the copy takes part already, or if no other program can heal it."""
+    """List the entries that only `copy` has. Return none if it is already active, or no other client can heal it."""
     from volgraph.translators.cluster.afr import Afr
 
     found = list[OldNames]()
@@ -41,7 +41,7 @@ async def names_only_on(graph: Graph, copy: str) -> Sequence[OldNames]:
             continue
         directories = [ROOT_GFID]
         while directories:
-            await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+            await anyio.lowlevel.checkpoint()  # yield to other tasks, since bricks may reply synchronously
             directory = directories.pop()
             there = await _names(afr, old, directory)
             directories += [iatt.gfid for iatt in there.values() if iatt.is_dir]
@@ -52,7 +52,7 @@ async def names_only_on(graph: Graph, copy: str) -> Sequence[OldNames]:
 
 
 async def add_those_that_came_back(graph: Graph, old: Sequence[OldNames], report: HealReport) -> None:
-    """Add to a report what other programs have brought back."""
+    """Add to a report the entries that other clients have restored."""
     from volgraph.translators.cluster.afr import Afr
     from volgraph.translators.cluster.afr.healing.report import HealItem, NameChange
 
@@ -75,7 +75,7 @@ async def add_those_that_came_back(graph: Graph, old: Sequence[OldNames], report
 
 
 async def _names(afr: Afr, child: Translator, directory: Gfid) -> dict[bytes, Iatt]:
-    """Empty if the child has no such directory."""
+    """List a directory on one child. The result is empty if the child lacks it."""
     from volgraph.translators.cluster.afr.reads.inspecting import ABSENT
     from volgraph.translators.cluster.afr.reads.listing import list_directory
 

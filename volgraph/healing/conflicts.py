@@ -1,8 +1,8 @@
-"""The conflicts of a mirror, found by reading its copies. Nothing is changed.
+"""Read-only detection of a mirror's conflicts.
 
-A conflict over a name, over attributes or over the target of a symlink leaves no mark on disk. So every directory and
-every symlink is read on every copy; files are not read. A listing tells owners and modes, but no extended attributes:
-these are compared where a comparison has left a conflict, and where a person asks for it.
+A conflict over a directory entry, attributes or a symlink target may leave no pending counter, so every directory and
+symlink is read on every replica. File contents are not read. Listings include owner and mode but not extended
+attributes, which are compared only where a scrub has recorded a conflict or the operator asks.
 """
 
 from __future__ import annotations
@@ -29,12 +29,14 @@ if TYPE_CHECKING:
 
 
 async def explained(afr: Afr, report: HealReport, asked: Collection[Gfid] = ()) -> HealReport:
-    """The report of an afr, with a path for each object and the versions of each conflict. `asked`: objects of which
-    the extended attributes are compared, too."""
+    """Return an afr's report with the path of each object and the versions of each conflict.
+
+    Extended attributes are also compared for the objects in `asked`.
+    """
     from volgraph.translators.cluster.afr.healing.history import history_of
     from volgraph.translators.cluster.afr.healing.report import HealItem, HealReport, NamedPath
 
-    undecided = {ROOT_GFID, *(await history_of(afr)).undecided, *asked}  # no listing tells about the root
+    undecided = {ROOT_GFID, *(await history_of(afr)).undecided, *asked}  # the root appears in no listing
     survey = Survey(afr, {item.gfid for item in report.items}, undecided)
     await survey.run()
     told = HealReport()
@@ -50,7 +52,7 @@ async def explained(afr: Afr, report: HealReport, asked: Collection[Gfid] = ()) 
 
 
 async def _versions(afr: Afr, gfid: Gfid) -> Conflict:
-    """The versions of an object whose copies blame each other, or are not whole."""
+    """Describe the versions of an object whose replicas blame each other or are incomplete."""
     from volgraph.translators.cluster.afr.changelog import Kind
     from volgraph.translators.cluster.afr.healing.report import NOWHERE_WHOLE, Conflict
     from volgraph.translators.cluster.afr.reads.inspecting import copies_of, look
@@ -70,10 +72,11 @@ async def _versions(afr: Afr, gfid: Gfid) -> Conflict:
 
 
 async def over_names(afr: Afr, marked: Collection[Gfid]) -> list[set[Gfid]]:
-    """The conflicts over names that bear marks. Of each, the directory, the different objects at the name, and what is
-    below them: none of these can be healed before a person has decided.
+    """Return the entry conflicts among the `marked` directories.
 
-    Only directories are read in which every copy has missed names: elsewhere a heal joins what the copies have.
+    Each is a set of gfids: the directory, the competing objects and their descendants. None of them can be healed until
+    the operator decides. Only directories in which every replica has missed entry changes are read; elsewhere a heal
+    merges the entries.
     """
     from volgraph.translators.cluster.afr.changelog import Kind
     from volgraph.translators.cluster.afr.healing.waiting import LOOKED_AT_MAX as DIRECTORIES_MAX
@@ -91,8 +94,10 @@ async def over_names(afr: Afr, marked: Collection[Gfid]) -> list[set[Gfid]]:
 
 
 async def over_attributes(afr: Afr, gfid: Gfid) -> Conflict | None:
-    """How the copies of an object differ in target, owner, mode or extended attributes. None: they do not, or a heal
-    can tell which copy is right."""
+    """Return an object's conflict over symlink target, owner, mode or extended attributes.
+
+    Return None if the replicas agree, or if a heal can determine the right one.
+    """
     from volgraph.translators.cluster.afr.healing.notes import has_all
     from volgraph.translators.cluster.afr.healing.report import Conflict
     from volgraph.translators.cluster.afr.reads.inspecting import look
@@ -108,7 +113,7 @@ async def over_attributes(afr: Afr, gfid: Gfid) -> Conflict | None:
 
 
 def _seen(afr: Afr, outcomes: Mapping[int, Outcome[LookedUp]]) -> dict[str, Seen]:
-    """The attributes that the children have found, by the name of each."""
+    """Return the attributes from each successful lookup, by child name."""
     from volgraph.translators.cluster.afr.healing.notes import Seen
 
     return {
@@ -119,7 +124,7 @@ def _seen(afr: Afr, outcomes: Mapping[int, Outcome[LookedUp]]) -> dict[str, Seen
 
 
 def _other_attributes(afr: Afr, found: Mapping[str, Seen]) -> str:
-    """How the copies of one object differ in owner, mode or extended attributes; "" if they do not."""
+    """Describe how the replicas differ in owner, mode or extended attributes, or return ""."""
     from volgraph.translators.cluster.afr.healing.comparing import difference_of_xattrs
     from volgraph.translators.cluster.afr.healing.report import difference
 
@@ -131,8 +136,10 @@ def _other_attributes(afr: Afr, found: Mapping[str, Seen]) -> str:
 
 
 async def _other_targets(afr: Afr, copies: Mapping[str, Iatt]) -> str:
-    """How the copies of one symlink or device differ in what they stand for; "" if they do not. A disk that is being
-    filled does not count: it may have come with old symlinks, and a heal replaces these."""
+    """Describe how the replicas differ in symlink target or device number, or return "".
+
+    A replica that is still being filled is ignored for symlinks: it may have come with old ones, which a heal replaces.
+    """
     from volgraph.translators.cluster.afr.healing.comparing import device, targets
 
     if len(set(map(device, copies.values()))) > 1:
@@ -141,14 +148,14 @@ async def _other_targets(afr: Afr, copies: Mapping[str, Iatt]) -> str:
         return ""
     complete = [child for number, child in enumerate(afr.children) if number not in afr.copies.unfilled]
     asked, gfid = [child for child in complete if child.name in copies], next(iter(copies.values())).gfid
-    with suppress(OSError):  # it was removed meanwhile
+    with suppress(OSError):  # removed concurrently
         if len(set(await targets(afr.copies.own_call(), asked, gfid))) > 1:
             return "the copies have different targets"
     return ""
 
 
 async def _some_below(afr: Afr, top: Iatt) -> list[Gfid]:
-    """An object, and what copies have below it; of a large tree only a part, as a person waits."""
+    """Return an object and its descendants on any replica. A large tree is truncated, as the user is waiting."""
     found, directories = [top.gfid], [top.gfid] if top.is_dir else []
     while directories and len(found) < LOOKED_AT_MAX:
         await anyio.lowlevel.checkpoint()
@@ -161,15 +168,15 @@ async def _some_below(afr: Afr, top: Iatt) -> list[Gfid]:
 
 @define
 class Survey:
-    """Reads every directory of an afr on every copy. If one copy cannot list a directory, the other copies still do."""
+    """A scan of every directory of an afr on every replica. A replica that cannot list a directory is skipped there."""
 
     afr: Afr
     marked: Collection[Gfid]
-    """The objects that bear a mark on disk: the afr has reported them itself."""
+    """The objects with pending counters, which the afr has already reported."""
     undecided: Collection[Gfid] = ()
-    """Objects of which the extended attributes are compared, too."""
+    """The objects whose extended attributes are also compared."""
     paths: dict[Gfid, bytes] = field(init=False, factory=lambda: {ROOT_GFID: b"/"})
-    """The path of each object that is marked or in conflict."""
+    """The path of each object that is pending or in conflict."""
     conflicts: dict[Gfid, list[Conflict]] = field(init=False, factory=dict)
 
     @property
@@ -180,7 +187,7 @@ class Survey:
         todo = [(b"/", {child.name: ROOT_GFID for child in self.afr.copies.children_up()})]
         named = {*self.marked, *self.undecided}
         while todo:
-            await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+            await anyio.lowlevel.checkpoint()  # yield to other tasks, since bricks may reply synchronously
             path, directory = todo.pop()
             for name, copies in sorted((await self.names_in(directory)).items()):
                 below = os.path.join(path, name)
@@ -204,7 +211,7 @@ class Survey:
         self.conflicts.setdefault(gfid, []).append(Conflict.between(why, copies, name))
 
     async def names_in(self, directory: Mapping[str, Gfid]) -> dict[bytes, dict[str, Iatt]]:
-        """By name, what each copy has there. `directory`: its gfid on each copy."""
+        """Map each entry name to its iatt on each replica. `directory` gives the directory's gfid per replica."""
         names: dict[bytes, dict[str, Iatt]] = {}
         for child in self.afr.copies.children_up():
             for name, iatt in await entries_below(child, directory[child.name]) if child.name in directory else ():
@@ -212,8 +219,10 @@ class Survey:
         return names
 
     async def is_in_conflict(self, directory: Mapping[str, Gfid], name: bytes, copies: Mapping[str, Iatt]) -> bool:
-        """Do the copies have different objects at a name, and no record says which one counts? Then its lookup is
-        EIO. A heal joins two directories, unless they compete."""
+        """Return whether the replicas have different objects under a name, with no record of which one wins.
+
+        A lookup then fails with EIO. Two directories are a conflict only if they compete; otherwise a heal merges them.
+        """
         from volgraph.translators.cluster.afr.reads.competing import competing
 
         if len({(iatt.gfid, iatt.kind) for iatt in copies.values()}) < 2:
@@ -229,7 +238,7 @@ class Survey:
         return False
 
     async def _difference(self, copies: Mapping[str, Iatt]) -> str:
-        """How the copies of one unmarked object differ; "" if they do not."""
+        """Describe how the replicas of an object without pending counters differ, or return ""."""
         from volgraph.translators.cluster.afr.healing.report import difference
 
         (one, first), *others = copies.items()

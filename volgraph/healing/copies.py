@@ -1,7 +1,7 @@
-"""Reading each copy by itself.
+"""Reading replicas individually.
 
-A lookup through the volume would record what it finds, and it fails where the copies have different objects at one
-name. So every copy is read alone. If one copy, or one of its directories, cannot be read, the other copies still count.
+A lookup through the volume would record what it finds, and fails where replicas have different objects under one name.
+These functions read each replica directly, and skip any replica or directory that cannot be read.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ LOOKED_AT_MAX = 10_000
 
 
 async def paths_of(graph: Graph, wanted: Collection[Gfid]) -> dict[Gfid, bytes]:
-    """A path for each of these objects that has one. Stops as soon as all are found."""
+    """Return a path for each wanted object that has one. The walk stops as soon as all are found."""
     found, missing = {ROOT_GFID: b"/"}, set(wanted) - {ROOT_GFID}
 
     def note(path: bytes, iatt: Iatt) -> bool:
@@ -52,12 +52,15 @@ async def paths_of(graph: Graph, wanted: Collection[Gfid]) -> dict[Gfid, bytes]:
 
 
 async def require_path(graph: Graph, path: StrPath) -> None:
-    """ENOENT: no copy has anything at this path."""
+    """Raise ENOENT unless the path exists on some replica."""
     await gfid_on_a_copy(graph, path)
 
 
 async def gfid_on_a_copy(graph: Graph, path: StrPath) -> Gfid:
-    """What the first copy that has this path has there. `NULL_GFID`: a person has put it on the disk. ENOENT."""
+    """Return the gfid at a path on the first replica that has it, or raise ENOENT.
+
+    The result is `NULL_GFID` for a file that was put on the brick out of band.
+    """
     for copy in copies_below(graph.top):
         gfid = ROOT_GFID
         try:
@@ -72,7 +75,7 @@ async def gfid_on_a_copy(graph: Graph, path: StrPath) -> Gfid:
 
 
 async def objects_below(graph: Graph, top: Iatt) -> list[Gfid]:
-    """An object, and everything that any copy has below it. Parents come first."""
+    """Return an object and its descendants on any replica, parents first."""
     found = {top.gfid: None}
 
     def note(path: bytes, iatt: Iatt) -> bool:
@@ -85,7 +88,7 @@ async def objects_below(graph: Graph, top: Iatt) -> list[Gfid]:
 
 
 async def changed_since(copy: Translator, time_ns: int) -> list[bytes]:
-    """The paths of all objects on one copy whose time is not older than this."""
+    """Return the paths of all objects on one replica with an mtime of `time_ns` or later."""
     found = list[bytes]()
 
     def note(path: bytes, iatt: Iatt) -> bool:
@@ -99,8 +102,7 @@ async def changed_since(copy: Translator, time_ns: int) -> list[bytes]:
 
 
 async def latest_change(graph: Graph) -> int | None:
-    """The time of the newest object, in ns. None: there is none, or there are too many to look at while a person
-    waits."""
+    """Return the newest mtime in nanoseconds, or None if there are no objects or too many to scan quickly."""
     newest, left = 0, LOOKED_AT_MAX
 
     def note(path: bytes, iatt: Iatt) -> bool:
@@ -114,7 +116,7 @@ async def latest_change(graph: Graph) -> int | None:
 
 
 async def entries_below(node: Translator, gfid: Gfid) -> list[tuple[bytes, Iatt]]:
-    """The entries of a directory on all copies below a node. A copy that cannot answer adds none."""
+    """Merge a directory's entries from all replicas below a node, skipping those that fail."""
     from volgraph.translators.cluster.afr.reads.listing import list_directory
 
     found: dict[bytes, Iatt] = {}
@@ -126,10 +128,10 @@ async def entries_below(node: Translator, gfid: Gfid) -> list[tuple[bytes, Iatt]
 
 
 async def _visit(copy: Translator, top: Gfid, above: bytes, visit: Callable[[bytes, Iatt], bool]) -> None:
-    """Call `visit` with the path and the attributes of every object below a directory, until it returns False."""
+    """Call `visit` with the path and iatt of every object below a directory, until it returns False."""
     todo = [(top, above)]
     while todo:
-        await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+        await anyio.lowlevel.checkpoint()  # yield to other tasks, since bricks may reply synchronously
         gfid, path = todo.pop()
         for name, iatt in await entries_below(copy, gfid):
             below = os.path.join(path, name)

@@ -1,4 +1,4 @@
-"""What a person decides: which version of a conflict counts, and which copies belong to a mirror."""
+"""Operator decisions: which version of a conflict wins, and which replicas belong to a mirror."""
 
 from __future__ import annotations
 
@@ -22,14 +22,13 @@ if TYPE_CHECKING:
 
 PATHS_SHOWN = 3
 ONLY_FORMER_DISK = "would be used without changes that only the former disk of"
-"""By these words a command knows the refusal of `accept`. The type of an error is lost on its way from the program that
-has the disks."""
+"""The command recognises this refusal of `accept` by its text, as exception types do not cross the control socket."""
 TAKES_THE_PLACE = "would take the place of the copy"
-"""The same for a new disk under a new name."""
+"""Likewise, for a new disk under a new name."""
 
 
 def decisions(graph: Graph, rule: str | None, discard: bool = False) -> dict[str, Policy]:
-    """The rule of a person, by the name of each afr that it concerns. EINVAL, with what to write instead."""
+    """Parse a resolution rule into a policy for each afr it applies to. Raise EINVAL, with a hint, if invalid."""
     from volgraph.translators.cluster.afr import Afr
     from volgraph.translators.cluster.afr.healing.resolving import Policy, refused
 
@@ -52,8 +51,7 @@ def decisions(graph: Graph, rule: str | None, discard: bool = False) -> dict[str
 
 
 def without_self_heal(graph: Graph) -> Graph:
-    """The same graph, before it is started: its afrs will not heal by themselves, so a command that only looks changes
-    nothing."""
+    """Disable background healing in a graph that has not started, so that a read-only command changes nothing."""
     from volgraph.translators.cluster.afr import Afr
 
     for afr in graph.find(Afr):
@@ -62,12 +60,13 @@ def without_self_heal(graph: Graph) -> Graph:
 
 
 async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = True) -> HealReport:
-    """Let a child that was kept out take part. EINVAL: no afr or unify has a child of this name. ENOTEMPTY: the disk
-    belongs to another mirror, and its files are not to `join` those of this one. Returns what had to be healed on the
-    others first.
+    """Activate a quarantined child. Return what had to be healed on the other replicas first.
 
-    Unless `anyway`, ENODATA if the other copies are known to miss changes that only the former disk has, or if the only
-    disk of this machine is new, and would take the place of a copy of another name.
+    Raise EINVAL if no afr or unify has a child of this name, and ENOTEMPTY if the disk belongs to another mirror and
+    `join` is not set to merge its files.
+
+    Unless `anyway` is set, raise ENODATA if the other replicas are known to lack changes that only the former disk has,
+    or if this machine's only disk is new and would replace a replica with another name.
     """
     from volgraph.translators import Posix
     from volgraph.translators.cluster.afr import Afr, HealReport
@@ -107,7 +106,7 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
 
 
 async def _require_no_older_copies(graph: Graph, afr: Afr, name: str) -> None:
-    """ENODATA: whole copies, or with `replicate` some files, lack what only the former disk of this child has."""
+    """Raise ENODATA if other replicas (with `replicate`, some files) lack changes that only the former disk has."""
     older = await afr.older_than(name)
     if not older and afr.copies.up and name in afr.kept_out and not afr.wanted_copies.everywhere:
         left = (await remaining(graph, afr, name)).incomplete
@@ -118,8 +117,11 @@ async def _require_no_older_copies(graph: Graph, afr: Afr, name: str) -> None:
 
 
 def _require_own_place(afr: Afr, name: str) -> None:
-    """ENODATA. A second machine that mirrors its own disk with the same server looks like this. It would throw the disk
-    of the first machine out, and that one would do the same in turn."""
+    """Raise ENODATA if the only local disk is unknown and would replace a replica with another name.
+
+    This happens when a second machine mirrors its own disk to the same server. The two machines would keep evicting
+    each other's disks.
+    """
     from volgraph.translators.cluster.afr.children.identities import UNKNOWN
 
     names = [child.name for child in afr.children]
@@ -130,7 +132,7 @@ def _require_own_place(afr: Afr, name: str) -> None:
 
 
 def _missing_the_disk(graph: Graph, name: str) -> list[Unify]:
-    """The unifies that await a disk of this name, though it has become a copy of one of their mirrors, and is up."""
+    """Return the unifies that miss this disk although it is now an active replica in one of their mirrors."""
     from volgraph.translators.cluster.afr import Afr
     from volgraph.translators.cluster.unify import Unify
 
@@ -142,8 +144,10 @@ def _missing_the_disk(graph: Graph, name: str) -> list[Unify]:
 
 
 def _about(disk: Foreign, afr: Afr, name: str, place: str) -> str:
-    """What a person may do if the child has a disk of another mirror, or that of another `place` in the same volume.
-    Every choice keeps all files."""
+    """Return advice for a child whose disk belongs to another mirror, or to another `place` in the same volume.
+
+    Every suggested option preserves all files.
+    """
     from volgraph.translators.cluster.afr.children.foreign import files
 
     if place:
@@ -162,11 +166,12 @@ def _about(disk: Foreign, afr: Afr, name: str, place: str) -> str:
 
 
 async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
-    """Take a copy of a mirror or a disk of a unify out for good, whether the spec still names it or not. EINVAL: there
-    is none of this name; EBUSY: it is up.
+    """Permanently remove a mirror's replica or a unify's disk, whether or not the spec still names it.
 
-    Returns what the copies lack that remain. They are used as they are from now on. Unless `anyway`, nothing is done if
-    they lack anything: the copy may be the last whole one.
+    Return what the remaining replicas lack. From now on they are used as they are. Unless `anyway` is set, do nothing
+    if they lack anything, since this may be the last complete replica.
+
+    Raise EINVAL if the name is unknown, and EBUSY if the replica is up.
     """
     from volgraph.translators.cluster.afr import Afr
     from volgraph.translators.cluster.unify import Unify
@@ -190,7 +195,7 @@ async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
     if not left.is_whole and not anyway:
         return left
     for unify, names in disks.items():
-        if name in names and not afrs:  # else the disk is a copy of a mirror by now
+        if name in names and not afrs:  # otherwise the disk has since become a mirror's replica
             await unify.forget_disk(name)
     for afr in afrs:
         await afr.take_out(name)

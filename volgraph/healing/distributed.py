@@ -1,5 +1,8 @@
-"""What a heal does about a cluster/distribute. Each mirror below it knows only its own names: not that another mirror
-has a different file at one of them, nor that an empty file is a link to another mirror."""
+"""Heal steps for `cluster/distribute`.
+
+Each mirror below a distribute sees only its own entries. It cannot know that another mirror has a different file under
+the same name, or that an empty file is a link to another mirror.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +26,10 @@ if TYPE_CHECKING:
 
 
 async def keep_hidden_files(graph: Graph, report: HealReport, verified: StrPath | None) -> None:
-    """Where children have different files at one name, give the hidden ones names of their own, and add them to the
-    report. Only the directories are read in which the report has healed a name, and all below `verified`."""
+    """Where children have different files under one name, rename the hidden ones and add them to the report.
+
+    Only the directories in which the report has healed an entry are scanned, plus the whole tree below `verified`.
+    """
     from volgraph.translators.cluster.distribute import Distribute
 
     nodes = [node for node in graph.find(Distribute) if len(node.children) > 1 and not node.dht.away]
@@ -39,30 +44,30 @@ async def keep_hidden_files(graph: Graph, report: HealReport, verified: StrPath 
     for node in nodes:
         todo = list(whole.items())
         while todo:
-            await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+            await anyio.lowlevel.checkpoint()  # yield to other tasks, since bricks may reply synchronously
             todo += (await _look_through(node.dht, *todo.pop(), report)).items()
         for path, directory in changed.items() if b"/" not in whole else ():
             await _look_through(node.dht, path, directory, report)
 
 
 async def _look_through(children: Children, path: bytes, directory: Gfid, report: HealReport) -> dict[bytes, Gfid]:
-    """Returns the directories in this one, by path."""
+    """Settle the duplicate names in one directory. Return its subdirectories by path."""
     from volgraph.translators.cluster.afr.healing.report import HealItem, NamedPath
     from volgraph.translators.cluster.distribute.hidden_files import settle_name
 
     below, files = dict[bytes, Gfid](), dict[bytes, set[Gfid]]()
     for child in children.all:
-        with suppress(OSError):  # the mirror has reported what it cannot list
+        with suppress(OSError):  # the mirror has already reported what it cannot list
             for entry in await entries_of(child, children.own_call(), directory, attributes=True):
                 if entry.iatt is not None and not entry.iatt.is_dir:
                     files.setdefault(entry.name, set()).add(entry.iatt.gfid)
                 elif entry.iatt is not None and entry.name not in (b".", b".."):
                     below[os.path.join(path, entry.name)] = entry.iatt.gfid
-    for name in sorted(name for name, gfids in files.items() if len(gfids) > 1):  # a link file has the gfid of its file
+    for name in sorted(name for name, gfids in files.items() if len(gfids) > 1):  # a link file has its target's gfid
         try:
             kept = await children.tasks.start(settle_name(children, Loc(parent=directory, name=name)))
         except OSError as error:
-            if error.errno != errno.EIO:  # else its mirror has reported a conflict, which is decided first
+            if error.errno != errno.EIO:  # EIO: the mirror has reported a conflict, which must be resolved first
                 why = f"two parts of {children.name} have different files of this name: {error.strerror}"
                 report.failed.append(HealItem(min(files[name]), reason=why, path=NamedPath(os.path.join(path, name))))
             continue
@@ -72,7 +77,7 @@ async def _look_through(children: Children, path: bytes, directory: Gfid, report
 
 
 async def name_link_files(graph: Graph, report: HealReport) -> None:
-    """Where a version in conflict is a link file, let its kind say where the file stands: it is not an empty one."""
+    """Label each conflict version that is a link file with its target, so it does not look like an empty file."""
     from volgraph.translators.cluster.distribute import Distribute
 
     below = {each.name: each for node in graph.find(Distribute) for each in children_first(node)}
@@ -85,7 +90,7 @@ async def name_link_files(graph: Graph, report: HealReport) -> None:
 
 
 async def leads_to(copy: Translator, at: Loc) -> str:
-    """The child of a distribute that has the file, if this copy has a link file. Else ""."""
+    """Return the distribute child that a link file points to, or "" if this replica has no link file there."""
     from volgraph.translators.cluster.distribute.children import OF_FILES
     from volgraph.translators.cluster.distribute.link_files import is_link, linkto_of
 

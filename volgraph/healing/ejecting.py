@@ -1,4 +1,4 @@
-"""Letting go of the disk of one copy, so that a person can take it out while programs use the others."""
+"""Releasing one replica's disk, so that it can be removed while clients use the others."""
 
 from __future__ import annotations
 
@@ -18,10 +18,12 @@ if TYPE_CHECKING:
 
 
 async def eject(graph: Graph, name: str, undo: bool = False) -> list[str]:
-    """Finish what is under way on a copy, and let go of its disk. Returns the mount points that a person unmounts now.
-    The copy is back when the disk was out and is mounted again, or with `undo`.
+    """Finish the operations in flight on a replica and release its disk. Return the mount points to unmount.
 
-    EINVAL: no cluster has such a child, or its disk is at a server. EBUSY: no whole copy would be left, or too few.
+    The replica comes back when the disk has been removed and mounted again, or with `undo`.
+
+    Raise EINVAL if no cluster has this child or its disk is behind a server, and EBUSY if no complete replica, or too
+    few replicas, would remain.
     """
     from volgraph.translators import Posix
     from volgraph.translators.cluster.afr import Afr
@@ -53,12 +55,12 @@ async def eject(graph: Graph, name: str, undo: bool = False) -> list[str]:
 
 
 async def _require_whole_copy(afr: Afr, leaving: Translator) -> None:
-    """EBUSY: without this copy the mirror would be down, or lack what only this copy has."""
+    """Raise EBUSY if, without this replica, the mirror would be down or would lack data."""
     from volgraph.translators.cluster.afr.healing.healing import lacking
     from volgraph.translators.cluster.afr.healing.waiting import is_conflict, marked_copies
 
     copies = afr.copies
-    if copies.index[leaving] not in copies.up:  # the mirror works without it already
+    if copies.index[leaving] not in copies.up:  # already inactive
         return
     others = copies.up - {copies.index[leaving]}
     if not others or not copies.quorum.met(others):
@@ -80,7 +82,7 @@ async def _require_whole_copy(afr: Afr, leaving: Translator) -> None:
 
 
 def _mounted_at(brick: Posix) -> str:
-    """The mount point of the disk, read from the mount table. A disk that may hang is not touched."""
+    """Return the disk's mount point from the mount table, without accessing a disk that may hang."""
     from volgraph.graph.disk import Disk
     from volgraph.translators.storage.posix.mounts import types_by_mount_point
 

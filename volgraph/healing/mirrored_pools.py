@@ -1,7 +1,8 @@
-"""A cluster/unify that is one copy of a mirror. What it has lost with a disk, another copy may still have.
+"""Recovery for a `cluster/unify` (a pool) that is one replica of a mirror.
 
-The name of a lost file stays in the namespace, and the mirror cannot copy anything there. So the name is removed if
-another copy has the file. A comparison of all files then makes it again, like one that was deleted by hand.
+When the pool loses a disk, another replica may still have the files. But their entries stay in the pool's namespace and
+prevent the mirror from copying them back. So an entry is removed if another replica has the file, and a full comparison
+then restores it like a file that was deleted out of band.
 """
 
 from __future__ import annotations
@@ -21,12 +22,14 @@ if TYPE_CHECKING:
 
 
 async def make_way_for_copies(graph: Graph, look: bool) -> list[Unify]:
-    """Remove the names of lost files that another copy has. `look`: also in a pool that knows of no loss. Returns the
-    pools that may lack files now. They keep saying so until they are looked over."""
+    """Remove the entries of lost files that another replica has. With `look`, also check pools with no known loss.
+
+    Return the pools that may now lack files. They stay flagged until `look_over` has checked them.
+    """
     lacking = list["Unify"]()
     for afr, pool, others in _mirrored_pools(graph):
         if look or pool.members.may_have_lost:
-            with suppress(OSError):  # a disk is away, which may have the files
+            with suppress(OSError):  # an offline disk may have the files
                 await pool.discard_lost(partial(_spares, afr, others))
             if pool.members.may_have_lost:
                 lacking.append(pool)
@@ -34,8 +37,11 @@ async def make_way_for_copies(graph: Graph, look: bool) -> list[Unify]:
 
 
 async def drop_old_blame(graph: Graph, name: str) -> None:
-    """Before an old disk of such a pool is accepted. What its files say of the other copies was true long ago: a heal
-    that believed it would overwrite the present versions. Without it, files that differ are conflicts."""
+    """Clear the blame on a pool's old disk before it is accepted.
+
+    That blame is outdated, and a heal that trusted it would overwrite current versions. Without it, files that differ
+    become conflicts.
+    """
     from volgraph.translators.cluster.afr.children.old_blame import take_back_blame
     from volgraph.translators.cluster.unify.known_disks import ANOTHER_DISK, OLDER_DISK
 
@@ -52,7 +58,7 @@ def mirrors_pools(graph: Graph) -> bool:
 
 
 def _mirrored_pools(graph: Graph) -> Iterator[tuple[Afr, Unify, list[int]]]:
-    """Each pool below a mirror, with the other copies that take part."""
+    """Yield each pool below a mirror, with the mirror and the indexes of its other active replicas."""
     from volgraph.translators.cluster.unify import Unify
 
     for afr in mirrors_up(graph):

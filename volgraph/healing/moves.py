@@ -1,4 +1,4 @@
-"""Moving the files of a cluster/unify from one disk to others."""
+"""Migrating files between the children of a `cluster/unify`."""
 
 from __future__ import annotations
 
@@ -18,15 +18,17 @@ if TYPE_CHECKING:
 
 
 async def drain(graph: Graph, name: str, progress: Progress = lambda moved: None) -> Moved:
-    """Move all files of a child to the others; it gets no new ones. EINVAL: no unify has this child. EBUSY: files are
-    being moved already."""
+    """Move all files off a child, and stop placing new files on it.
+
+    Raise EINVAL if no unify has this child, and EBUSY if a migration is already running.
+    """
     if (owner := owner_of(graph)) is not None:
         return await owner.drain(name, progress)
     return await _with_child(graph, name).drain(name, progress)
 
 
 async def undo_drain(graph: Graph, name: str) -> None:
-    """The child gets new files again."""
+    """Resume placing new files on a child."""
     if (owner := owner_of(graph)) is not None:
         await owner.undo_drain(name)
     else:
@@ -34,8 +36,10 @@ async def undo_drain(graph: Graph, name: str) -> None:
 
 
 async def balance(graph: Graph, progress: Progress = lambda moved: None, fewer_copies: bool = False) -> Moved:
-    """Move files from full children to emptier ones, in every unify of the graph. `fewer_copies`: also to children that
-    keep fewer copies. EINVAL: there is no unify."""
+    """Move files from fuller to emptier children in every unify. Raise EINVAL if there is no unify.
+
+    With `fewer_copies`, files may also move to children that keep fewer replicas.
+    """
     from volgraph.translators.cluster.unify.moved import Moved
 
     if (owner := owner_of(graph)) is not None:

@@ -1,6 +1,6 @@
-"""What a mirror has left without one of its copies.
+"""What a mirror would lack without one of its replicas.
 
-A person who gives up the only whole copy loses what the others lack. So `heal --forget` looks at these first.
+Forgetting the only complete replica loses whatever the others lack, so `heal --forget` checks them first.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 
 @frozen
 class Remaining:
-    """What the copies lack that remain. All is well if both fields are empty."""
+    """What the remaining replicas lack. They lack nothing if both fields are empty."""
 
     empty: tuple[str, ...] = ()
-    """The copies, if all of them are empty and nobody has emptied them through the volume."""
+    """The remaining replicas, if all are empty and were not emptied through the volume."""
     incomplete: Mapping[str, list[bytes]] = field(factory=dict)
-    """By the name of a copy, the paths that may not be complete there, nor on any other copy that remains."""
+    """By replica name, the paths that may be incomplete there and on every other remaining replica."""
 
     @property
     def is_whole(self) -> bool:
@@ -33,9 +33,9 @@ class Remaining:
 
 
 async def remaining(graph: Graph, afr: Afr, name: str) -> Remaining:
-    """What is left of a mirror without the copy of this name. Nothing is missing as long as that copy is up.
+    """Return what a mirror would lack without replica `name`. Nothing is reported while that replica is up.
 
-    A mirror that is down is looked at, too: most likely it is down because the others miss what this copy has.
+    A mirror that is down is checked too: it is probably down because the others lack changes that this replica has.
     """
     from volgraph.translators.cluster.afr.children.advice import were_never_filled
 

@@ -1,4 +1,4 @@
-"""What is to be healed, as people read it: with paths, and with the versions of each conflict. Nothing is changed."""
+"""Read-only reports of pending heals, with paths and the versions of each conflict."""
 
 from __future__ import annotations
 
@@ -24,27 +24,26 @@ if TYPE_CHECKING:
 
 
 def mirrors_up(graph: Graph) -> list[Afr]:
-    """Every cluster/afr that is up, the lowest first."""
+    """Return every `cluster/afr` that is up, lowest first."""
     from volgraph.translators.cluster.afr import Afr
 
     return [afr for afr in graph.find(Afr) if afr.state is State.UP]
 
 
 def kept_out(graph: Graph) -> dict[str, str]:
-    """The children that their cluster does not use because it does not know them; for each the reason, and what to
-    do."""
+    """Map each quarantined child to the reason and the remedy."""
     if (owner := owner_of(graph)) is not None:
         return owner.kept_out
     return {name: why for node in graph.nodes for name, why in node.kept_out.items()}
 
 
 async def pending(graph: Graph) -> dict[str, HealReport]:
-    """What each afr that is up has to heal, by the name of the afr."""
+    """Return the pending heals of each afr that is up, by afr name."""
     return {afr.name: await afr.pending() for afr in mirrors_up(graph)}
 
 
 async def waiting(nodes: Collection[Translator]) -> dict[str, Waiting]:
-    """How much each afr among the nodes has to heal, if it is up. A large number is estimated."""
+    """Count the pending heals of each afr in `nodes` that is up. Large counts are estimates."""
     from volgraph.translators.cluster.afr import Afr
     from volgraph.translators.cluster.afr.healing.waiting import Waiting
 
@@ -60,8 +59,12 @@ async def waiting(nodes: Collection[Translator]) -> dict[str, Waiting]:
 
 
 async def _waiting_of(afr: Afr) -> Waiting:
-    """Each name in conflict counts once, and not as what each copy has missed: no heal brings that, until a person
-    has decided. A conflict of attributes or of symlinks bears no mark: a comparison has noted it."""
+    """Count one afr's pending heals and conflicts.
+
+    An entry conflict counts once, and not as changes that each replica missed, because no heal applies those until the
+    operator decides. Attribute and symlink conflicts have no pending counters, and come from the record that a
+    comparison left.
+    """
     from volgraph.translators.cluster.afr.healing.history import history_of
     from volgraph.translators.cluster.afr.healing.waiting import count
 
@@ -70,7 +73,7 @@ async def _waiting_of(afr: Afr) -> Waiting:
     noted = set((await history_of(afr)).undecided) - marked
     undecided = len([gfid for gfid in noted if await conflicts.over_attributes(afr, gfid)])
     told = await count(afr, marked, lacking)
-    if told.conflicts or len(told.missed) > 1:  # else no two copies have put different objects at one name
+    if told.conflicts or len(told.missed) > 1:  # otherwise there can be no entry conflict
         names = await conflicts.over_names(afr, marked)
         told = await count(afr, marked.difference(*names), lacking) if names else told
         undecided += len(names)
@@ -78,8 +81,10 @@ async def _waiting_of(afr: Afr) -> Waiting:
 
 
 async def versions_kept(afr: Afr) -> int:
-    """How many other versions of files the heals of a mirror have kept, and nobody has removed. The namespace of a
-    unify has none: its names stand for files of other mirrors."""
+    """Count the conflict copies that heals have saved and that still exist.
+
+    A unify's namespace has none, because its entries stand for files in other mirrors.
+    """
     from volgraph.translators.cluster.afr.healing.versions import count_versions
 
     if any(getattr(parent, "namespace", None) is afr for parent in afr.parents):
@@ -88,8 +93,10 @@ async def versions_kept(afr: Afr) -> int:
 
 
 async def explained(graph: Graph, reports: Mapping[str, HealReport], asked: Collection[Gfid] = ()) -> HealReport:
-    """The reports of all afrs in one, with a path for each object and the versions of each conflict. `asked`: objects
-    of which the extended attributes are compared, too."""
+    """Merge the reports of all afrs, adding the path of each object and the versions of each conflict.
+
+    Extended attributes are also compared for the objects in `asked`.
+    """
     from volgraph.translators.cluster.afr.healing.report import HealReport
 
     whole = HealReport()
@@ -101,7 +108,7 @@ async def explained(graph: Graph, reports: Mapping[str, HealReport], asked: Coll
 
 
 async def with_paths(graph: Graph, report: HealReport) -> HealReport:
-    """Set the path of each item that has one. Those that are not known yet take a walk through the tree."""
+    """Fill in the missing paths of a report's items, by walking the tree."""
     from volgraph.translators.cluster.afr.healing.report import NamedPath
 
     paths = await paths_of(graph, {item.gfid for item in report.items if item.path is None})
@@ -112,8 +119,7 @@ async def with_paths(graph: Graph, report: HealReport) -> HealReport:
 
 
 def without_waiting_for_decisions(report: HealReport) -> HealReport:
-    """The same without the `pending` objects at a name in conflict, and below it. They wait for the decision about that
-    name, which the report lists already."""
+    """Drop the `pending` items at or below an entry conflict. They wait on that conflict, which is already listed."""
     undecided = {
         tuple(components(os.path.join(item.path, conflict.name)))
         for item in report.split_brain
@@ -131,7 +137,7 @@ def without_waiting_for_decisions(report: HealReport) -> HealReport:
 
 
 def narrowed(report: HealReport, path: StrPath) -> HealReport:
-    """The items of a report that are at or below a path."""
+    """Return the items of a report that are at or below a path."""
     from volgraph.translators.cluster.afr.healing.report import HealReport
 
     wanted = components(as_bytes(path))
@@ -142,7 +148,7 @@ def narrowed(report: HealReport, path: StrPath) -> HealReport:
         above = components(item.path or b"")
         if above != wanted[:-1]:
             return above[: len(wanted)] == wanted
-        # A conflict over a name belongs to the directory of that name: keep the one that the path names.
+        # An entry conflict is listed under its directory. Keep only the one that the path names.
         item.conflicts = tuple(conflict for conflict in item.conflicts if conflict.name == wanted[-1])
         return bool(item.conflicts)
 

@@ -1,4 +1,4 @@
-"""Healing every afr of a graph, and those behind its servers, until nothing more can be healed."""
+"""Healing every afr of a graph, and those behind its servers, until no more progress is possible."""
 
 from __future__ import annotations
 
@@ -32,15 +32,14 @@ if TYPE_CHECKING:
     from .subtrees import Subtrees
 
 ROUNDS_MAX = 100
-"""To heal one afr may mark something at another afr, so there are several rounds. After this many, the rest is left as
-pending."""
+"""The limit on rounds, after which the rest stays pending. Healing one afr can create work for another."""
 PASSES_MAX = 3
-"""How often the servers of a tree are asked to heal. A pass is repeated only if the last one healed something."""
+"""The limit on passes over the servers of a tree. A pass is repeated only if the last one healed something."""
 LOOKUPS_AT_ONCE = 64
 
 Progress: TypeAlias = "Callable[[HealReport], object]"
 Goal: TypeAlias = tuple[Gfid | None, bytes]
-"""What to heal: an object (None: every object), and the one name in this directory that is decided (empty: all)."""
+"""What to heal: a gfid (None for everything), and the one entry of that directory to resolve (empty for all)."""
 
 
 async def heal(
@@ -52,13 +51,15 @@ async def heal(
     rate: float = math.inf,
     passes: int = PASSES_MAX,
 ) -> HealReport:
-    """Heal everything at or below a path. `decided` has the rule of a person for each afr, by the name of the afr.
-    `rate`: so many bytes a second are copied and compared at most. An error of `progress` ends the heal. ENOTCONN: the
-    volume is down."""
+    """Heal everything at or below a path.
+
+    `decided` maps afr names to the operator's resolution policy. `rate` limits copying and comparing, in bytes per
+    second. An exception from `progress` aborts the heal and is raised here. Raise ENOTCONN if the volume is down.
+    """
     failures = list[Exception]()
 
     def tell(step: HealReport) -> None:
-        """Raised inside the healer, an error of `progress` would be taken for one of the file, or for a bug of ours."""
+        """Call `progress`, deferring its exception. The healer would mistake that for a file error or a bug."""
         try:
             if progress is not None and not failures:
                 progress(step)
@@ -93,7 +94,7 @@ async def _heal(
     rounds.note_healed(healed_below)
     if decided:
         await rounds.list_conflicts()
-    if verify:  # the comparison meets each conflict itself
+    if verify:  # the comparison finds every conflict itself
         rounds.conflicts.clear()
     lacking = await make_way_for_copies(volume.graph, verify) if None in rounds.names else []
     with rounds.hearing_others():
@@ -105,7 +106,7 @@ async def _heal(
     for pool in lacking if report.clean else ():
         await pool.look_over()
     await _let_unify_heal(volume)
-    if report.clean and volume.graph.top.state is State.DOWN:  # nothing was healed, as no mirror is up
+    if report.clean and volume.graph.top.state is State.DOWN:  # no mirror is up, so nothing was healed
         await volume.stat("/")
     report = without_waiting_for_decisions(await with_paths(volume.graph, report))
     report.split_brain = [item for item in report.split_brain if not decided or rounds.is_goal(item.gfid)]
@@ -116,8 +117,11 @@ async def _heal(
 
 
 async def _put_in_place(rounds: Rounds, report: HealReport) -> None:
-    """A decision has undone a move. Only a heal of everything gives the object its place; until then no path leads to
-    it. Conflicts elsewhere are not this caller's."""
+    """Run a full heal after a resolution has undone a rename.
+
+    Only a full heal relinks the object, which has no path until then. Conflicts elsewhere are not reported to this
+    caller.
+    """
     rest = await Rounds(rounds.graph, [(None, b"")], {}, rounds.progress, rounds.rate).run(False)
     _keep_name_changes(report, rest)
     waiting = {item.gfid for item in report.pending}
@@ -128,7 +132,7 @@ async def _put_in_place(rounds: Rounds, report: HealReport) -> None:
 
 @define
 class Rounds:
-    """In each round every afr heals, the lowest first. The last round is the one that heals nothing more."""
+    """A heal in rounds. Each round heals every afr, lowest first, until a round heals nothing."""
 
     graph: Graph
     goals: Sequence[Goal]
@@ -140,24 +144,27 @@ class Rounds:
     """By afr, the objects that a mirror below it has healed, in order. Such a heal can change what that child shows,
     for example by merging in a directory entry, and leaves no pending counter for the afr above."""
     conflicts: dict[str, list[Gfid]] = field(init=False, factory=dict)
-    """The objects in conflict, by the name of the afr. A conflict over names or attributes leaves no mark on disk: a
-    later round finds it only by comparing these objects again."""
+    """The objects in conflict, by afr name.
+
+    Entry and attribute conflicts may leave no pending counters, so a later round finds them only by comparing these
+    objects again.
+    """
     unfinished: dict[str, list[Gfid]] = field(init=False, factory=dict)
-    """The same for objects that a comparison could not heal. They, too, may bear no marks."""
+    """Likewise, the objects that a comparison could not heal. They too may have no pending counters."""
     names: dict[Gfid | None, bytes] = field(init=False)
-    """The goals, by object."""
+    """The goals, by gfid."""
     others: list[HealReport] = field(init=False, factory=list)
-    """What the background healer, or another caller, has healed meanwhile."""
+    """What the background healer or another caller has healed concurrently."""
 
     decided_names: list[tuple[Afr, Loc]] = field(init=False, factory=list)
-    """The names at which the copies had different objects, in the directories that a person has decided about."""
+    """The entries that were in conflict, in the directories that the operator's decision covers."""
 
     def __attrs_post_init__(self) -> None:
         self.names = dict(self.goals)
 
     @contextmanager
     def hearing_others(self) -> Iterator[None]:
-        """Hear of every heal. A caller asks for equal copies, and any healer may make them so."""
+        """Collect the results of all heals. The caller wants consistent replicas, whichever healer does the work."""
         from volgraph.translators.cluster.afr import Afr
 
         def heard(afr: Afr, gfid: Gfid | None, compared: bool, report: HealReport) -> None:
@@ -184,14 +191,14 @@ class Rounds:
                 self.note_healed({parent: items})
 
     def _healed_by_others(self, own: Collection[HealItem]) -> list[HealItem]:
-        """What this heal itself has done was heard, too."""
+        """Return what other healers have healed. The listeners also receive this heal's `own` items."""
         others, self.others = self.others, []
         known = set(map(id, own))
         healed = [item for report in others for item in report.healed if id(item) not in known]
         return [item for item in healed if self.is_goal(item.gfid)]
 
     async def list_conflicts(self) -> None:
-        """Find what a person has decided about, without comparing everything else."""
+        """Find the conflicts that the operator's decision covers, without comparing everything else."""
         for afr in mirrors_up(self.graph):
             asked = [gfid for gfid in self.names if gfid is not None]
             listed = await explained(self.graph, {afr.name: await afr.pending()}, asked)
@@ -220,7 +227,7 @@ class Rounds:
                 continue
             if self.subtrees is None or not self.subtrees.passes_left:
                 break
-            if len(report.healed) + len(self.subtrees.healed) == asked_at:  # the last pass has changed nothing
+            if len(report.healed) + len(self.subtrees.healed) == asked_at:  # the last pass changed nothing
                 break
             asked_at = len(report.healed) + len(self.subtrees.healed)
             if not (healed_below := await self.subtrees.heal(False)):
@@ -230,12 +237,12 @@ class Rounds:
         return report
 
     async def _note_conflicts(self) -> None:
-        """Put those on record that bear no marks, so that `status` knows them: a heal of one path finds them, too."""
+        """Record the conflicts without pending counters, so that `status` shows them even after a one-path heal."""
         from volgraph.translators.cluster.afr.healing.history import note_undecided
 
         for afr in mirrors_up(self.graph):
             if found := self.conflicts.get(afr.name):
-                with suppress(OSError):  # a copy has gone: the report lists them all the same
+                with suppress(OSError):  # a replica went offline; the report still lists them
                     await note_undecided(afr, set(found).difference(await afr.crawler.marked() or ()))
 
     async def _heal(self, afr: Afr, compare: bool, found: HealReport) -> None:
@@ -250,8 +257,11 @@ class Rounds:
                 self.progress(HealReport([item]))
 
         def note(step: HealReport) -> None:
-            """Add a step to what this round has found. Each conflict is reported once, by the first step that has it:
-            that is the one that follows the rule of the person."""
+            """Add a step's results to this round's.
+
+            Each conflict is reported once, by the first step that finds it, which is the step that applies the
+            operator's policy.
+            """
             step.split_brain = [item for item in step.split_brain if item.gfid not in known and self._is_wanted(item)]
             known.update(item.gfid for item in step.split_brain)
             left.update(item.gfid for item in (*step.pending, *step.failed))
@@ -277,11 +287,11 @@ class Rounds:
         self.conflicts[afr.name] = [gfid for gfid in known if policy is None or self.is_goal(gfid)]
 
     def is_goal(self, gfid: Gfid) -> bool:
-        """Other objects are healed on the way, such as the directory of a file. No decision is about them."""
+        """Return whether an object was requested. Others, such as a file's parent, are healed but never resolved."""
         return None in self.names or gfid in self.names
 
     def _is_wanted(self, item: HealItem) -> bool:
-        """False for the other names of a directory in which a person decides about one name."""
+        """Narrow an item to the entry being resolved. Return False if it only concerns other entries."""
         only = self.names.get(item.gfid)
         if only:
             item.conflicts = tuple(conflict for conflict in item.conflicts if conflict.name == only)
@@ -308,7 +318,7 @@ async def _possibly_unequal(afr: Afr, gfids: Sequence[Gfid]) -> list[Gfid]:
 
 
 def _keep_name_changes(before: HealReport, now: HealReport) -> None:
-    """A directory that is not healed gets a new item in each round. That must tell what earlier rounds did, too."""
+    """Carry entry changes over from earlier rounds, since an unhealed directory gets a new item in each round."""
     items = {item.gfid: item for item in now.items}
     for old in (*before.pending, *before.split_brain, *before.failed):
         if (new := items.get(old.gfid)) is not None:
@@ -316,10 +326,11 @@ def _keep_name_changes(before: HealReport, now: HealReport) -> None:
 
 
 async def _goals(volume: VolumeAttributes, path: StrPath, decides: bool) -> list[Goal]:
-    """The object at a path, and everything below it.
+    """Return the goals for a path: the object and all its descendants.
 
-    If the copies have different objects at this name, a lookup is EIO. Then the goal is the directory, with this name.
-    `decides`: a person decides a conflict. The volume may not show its path, as it waits for another decision.
+    If the replicas have different objects under this name, the lookup fails with EIO and the goal is that entry of the
+    parent directory. With `decides` the operator is resolving a conflict, whose path the volume may hide until another
+    conflict is resolved.
     """
     if not components(as_bytes(path)):
         return [(None, b"")]
@@ -339,7 +350,7 @@ async def _goals(volume: VolumeAttributes, path: StrPath, decides: bool) -> list
 
 
 async def _hidden_goal(graph: Graph, above: bytes, name: bytes) -> Goal | None:
-    """The goal at a path that only a copy has: the other one has moved it into a directory that is in conflict."""
+    """Return the goal for a path that only one replica has, because another moved it into a conflicting directory."""
     with suppress(FileNotFoundError):
         parent, gfid = [await gfid_on_a_copy(graph, path) for path in (above, os.path.join(above, name))]
         if NULL_GFID not in (parent, gfid):
@@ -348,13 +359,13 @@ async def _hidden_goal(graph: Graph, above: bytes, name: bytes) -> Goal | None:
 
 
 async def _is_in_conflict(graph: Graph, place: Loc) -> bool:
-    """A unify cannot enter a name at which the copies of its mirror differ, so the volume does not show it."""
+    """Return whether a mirror has a conflict at this entry. A unify cannot adopt such an entry, so it is hidden."""
     outcomes = await fan_out(mirrors_up(graph), Translator.lookup, Call(pid=-1), place)
     return any(outcome.errno == errno.EIO for outcome in outcomes)
 
 
 async def _let_unify_follow(decided: Sequence[tuple[Afr, Loc]]) -> None:
-    """Before any lookup through a unify: that would undo the decision."""
+    """Apply resolved entry conflicts to the unify above. A lookup through the unify before this would undo them."""
     from volgraph.translators.cluster.unify import Unify
     from volgraph.translators.cluster.unify.decided_below import follow_decision
 
@@ -364,13 +375,12 @@ async def _let_unify_follow(decided: Sequence[tuple[Afr, Loc]]) -> None:
             child = child.parents[0]
         for pool in child.parents:
             if isinstance(pool, Unify) and child in pool.members.children:
-                with suppress(OSError):  # it is still in conflict, or only the mirror has it
+                with suppress(OSError):  # still in conflict, or only the mirror has it
                     await follow_decision(pool.members, child, loc)
 
 
 async def _let_unify_heal(volume: VolumeAttributes) -> None:
-    """Look up every directory. A unify heals the directories of its children during a lookup, and only then. A
-    directory that cannot be looked up does not stop the others."""
+    """Look up every directory, skipping failures. A unify heals its children's directories only during a lookup."""
     from volgraph.translators.cluster.unify import Unify
 
     if not volume.graph.find(Unify) or volume.graph.top.state is not State.UP:

@@ -1,4 +1,4 @@
-"""Events: records of the logger `volgraph` that have their facts beside the text, in `record.facts`.
+"""Events: records of the `volgraph` logger that carry structured fields in `record.facts`.
 
 | event | facts |
 |---|---|
@@ -31,19 +31,18 @@ def tell(level: int, text: str, event: str, **facts: str) -> None:
 
 
 def facts_of(record: logging.LogRecord) -> Mapping[str, str] | None:
-    """The facts of an event; None for any other record."""
+    """Return the fields of an event, or None for any other record."""
     facts: Mapping[str, str] | None = getattr(record, "facts", None)
     return facts
 
 
 def visible(text: str) -> str:
-    """The same text, with escapes for what a terminal would obey: a file may have any name, and a log one line for each
-    event."""
+    """Escape unprintable characters, so that a file name can neither control the terminal nor split a log line."""
     return "".join(char if char.isprintable() else _escape(char) for char in text)
 
 
 def _escape(char: str) -> str:
-    if "\udc80" <= char <= "\udcff":  # a byte of a name that is no text
+    if "\udc80" <= char <= "\udcff":  # an undecodable byte (surrogateescape)
         return f"\\x{ord(char) - 0xDC00:02x}"
     return char.encode("unicode_escape").decode()
 
@@ -58,7 +57,7 @@ class _Dated(logging.Formatter):
 
 
 class _Once(logging.Filter):
-    """Lets events and warnings pass. A brick says why it is down, too, right after its mirror has told the event."""
+    """Passes events and warnings, except a brick's warning that repeats the reason in the preceding event."""
 
     _reason = ""
 
@@ -72,7 +71,7 @@ class _Once(logging.Filter):
 
 @contextmanager
 def heard_by(handler: logging.Handler, logger: logging.Logger = log) -> Iterator[None]:
-    """Give a handler all events, whatever the program logs otherwise."""
+    """Send all events to a handler, whatever the configured log level."""
     level = log.level
     if not log.isEnabledFor(logging.INFO):
         log.setLevel(logging.INFO)
@@ -85,7 +84,7 @@ def heard_by(handler: logging.Handler, logger: logging.Logger = log) -> Iterator
 
 
 def logging_to_stderr() -> AbstractContextManager[None]:
-    """Log events and warnings to stderr, with the time."""
+    """Log events and warnings to stderr, with timestamps."""
     handler = logging.StreamHandler()
     handler.setFormatter(_Dated())
     handler.addFilter(_Once())

@@ -1,4 +1,4 @@
-"""Tells what the healers of a graph have done, and what they leave to a person: each thing once."""
+"""Events for what a graph's healers did and what they left for the operator. Each is reported once."""
 
 from __future__ import annotations
 
@@ -26,24 +26,24 @@ if TYPE_CHECKING:
     from volgraph.translators.cluster.afr.healing.report import Conflict, HealItem
 
 REST_SECONDS, TOGETHER_SECONDS = 1.0, 60.0
-"""Heals are told together once the healer has rested for the first time, or has worked for the second."""
+"""Heals are reported in a batch once the healer has been idle for the first duration, or busy for the second."""
 SEARCH_SECONDS = 10.0
-"""How long names are searched. An object does not know its name, and a tree may be large."""
+"""The time limit for finding paths. An object does not record its path, and the tree may be large."""
 NAMED = 3
-"""So many healed files are named; the others are counted."""
+"""The number of healed files that an event names. The rest are counted."""
 ERRNO = re.compile(r"^\[Errno \d+\] ")
 CONFLICTS_TOLD = 20
-"""So many conflicts of one heal are told one by one."""
+"""The number of conflicts per heal that get their own event."""
 
 
 @frozen
 class OpenConflict:
-    """Something that waits for a person's decision."""
+    """A conflict that awaits the operator's decision."""
 
     item: HealItem
     conflict: Conflict
     compared: bool
-    """It bears no mark: only a comparison finds it."""
+    """Found by a comparison. It may have no pending counters, so that only another comparison would find it."""
 
     @property
     def path(self) -> str:
@@ -53,31 +53,31 @@ class OpenConflict:
 
 @define
 class Untold:
-    """What has happened in one mirror since the last events."""
+    """What has happened in one mirror since its last events."""
 
     healed: list[HealItem] = field(factory=list)
     unlisted: int = 0
-    """How many more were healed."""
+    """The number of healed objects that are not listed."""
     conflicts: list[OpenConflict] = field(factory=list)
     failed: list[HealItem] = field(factory=list)
 
 
 @define(eq=False)
 class Heals:
-    """Listens to every healer. `run` tells."""
+    """Collects the results of every healer. `run` logs them as events."""
 
     graph: Graph
     spec: SpecWords
     conflicts: dict[tuple[str, Gfid, bytes], OpenConflict] = field(init=False, factory=dict)
-    """By afr, object, and the name in this object if it is a directory."""
+    """Keyed by afr name, gfid and, for an entry conflict, the entry's name."""
     _new: dict[str, Untold] = field(init=False, factory=dict)
-    """What is not told yet, by afr."""
+    """Unreported results, by afr name."""
     _nameless: dict[str, Untold] = field(init=False, factory=dict)
-    """The same, while names are searched for it."""
+    """The unreported results whose paths are being looked up."""
     _troubles: set[tuple[str, str]] = field(init=False, factory=set)
-    """The errors that were told, and have not ended yet."""
+    """The errors that have been reported and still persist."""
     _versions: Counter[str] = field(init=False, factory=Counter)
-    """By afr, how many other versions of files there were when they were last counted."""
+    """The last count of conflict copies, by afr name."""
     _news: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
 
     def __attrs_post_init__(self) -> None:
@@ -101,7 +101,7 @@ class Heals:
             self._news.resolve(None)
 
     def _new_conflicts(self, afr: str, gfid: Gfid | None, compared: bool, report: HealReport) -> list[OpenConflict]:
-        """Take over the conflicts of a report, and forget those that it would name if they were left."""
+        """Record a report's conflicts and return the new ones. Drop known ones that this heal would have found."""
         from volgraph.translators.cluster.afr.healing.report import Conflict
 
         found = {
@@ -139,10 +139,13 @@ class Heals:
             await self.tell_versions()
 
     async def _tell_strays(self, healed: Mapping[str, Collection[HealItem]]) -> None:
-        """A file that a person puts on a disk of a mirror goes to its other disks. But the cluster/unify above does not
-        show it: only a person can say that it is no file that was deleted long ago."""
+        """Report healed files that the `cluster/unify` above the mirror does not list.
+
+        A file put on a brick out of band is replicated, but stays hidden: only the operator can confirm that it is not
+        a file that was deleted long ago.
+        """
         for afr, items in healed.items():
-            with suppress(OSError):  # the namespace has gone: `volgraph heal` finds them, too
+            with suppress(OSError):  # the namespace is offline; `volgraph heal` finds them too
                 if not (strays := await not_entered(self.graph, afr, items)):
                     continue
                 names, command = [path_of(item) for item in strays], self.spec.command("heal", "--adopt")
@@ -154,10 +157,12 @@ class Heals:
                 tell(logging.WARNING, text, "strays", mirror=afr, **facts)
 
     async def tell_versions(self) -> None:
-        """Tell of other versions of files that heals have kept, if there are more than before. Without this, a person
-        who only reads warnings would not hear that two disks had an edit of one file."""
+        """Warn if the number of conflict copies has grown.
+
+        Otherwise an operator who reads only warnings would not learn that a file was edited on two replicas.
+        """
         for afr in mirrors_up(self.graph):
-            with suppress(OSError):  # a copy has gone: the next heal tells
+            with suppress(OSError):  # a replica went offline; the next heal reports it
                 count = await versions_kept(afr)
                 if count > self._versions[afr.name]:
                     command = self.spec.command("heal", "--versions")
@@ -166,7 +171,7 @@ class Heals:
                 self._versions[afr.name] = count
 
     def tell_rest(self) -> None:
-        """The volume is about to be closed: tell what is not told yet."""
+        """Report everything outstanding, before the volume is closed."""
         self._tell_all(self._nameless)
         self._tell_all(self._new)
 
@@ -193,8 +198,11 @@ class Heals:
             tell(logging.WARNING, text, "failing", mirror=afr, path=path, reason=reason)
 
     def _tell_healed(self, afr: str, items: Iterable[HealItem], unlisted: int) -> None:
-        """An event for each group of copies: among thousands of files that a restored disk lacked, nobody would see the
-        one that came back from it. A directory is left out if something in it was healed, too."""
+        """Log one event for each set of healed replicas.
+
+        In a single event, one file that came back from a restored disk would be lost among thousands that the disk
+        lacked. A directory is omitted if one of its entries was healed too.
+        """
         items = list(items)
         above = {os.path.dirname(item.path.rstrip(b"/")) for item in items if item.path not in (None, b"/")}
         groups: dict[tuple[str, ...], list[HealItem]] = {}
@@ -211,7 +219,7 @@ class Heals:
             tell(logging.INFO, text, "removed", mirror=afr, copy=copy, count=str(count))
 
     def _tell_group(self, afr: str, copies: str, items: Sequence[HealItem], unlisted: int) -> None:
-        """Objects without a name are only counted: mostly, a program has removed them since."""
+        """Log one `healed` event. Objects without a path are only counted; most have been deleted since."""
         names = list(dict.fromkeys(path_of(item) for item in items if item.path is not None))[:NAMED]
         count = len({item.gfid for item in items}) + unlisted
         what = ", ".join(names) or f"{count:,} object{'' if count == 1 else 's'}"

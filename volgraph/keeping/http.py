@@ -1,9 +1,8 @@
-"""A small HTTP server for a few pages that only tell something. It takes GET and HEAD, and one request a connection.
+"""A minimal HTTP server for read-only pages. It supports GET and HEAD, with one request per connection.
 
-A request is answered only if its host is an address, `localhost`, or the name that was given for this server. Every
-program that reaches the port may read, but a page of another site must not. Such a site could point its own name at
-this machine, and the browser of a visitor would then read from here for it (DNS rebinding). That browser sends the name
-of the site as the host.
+To prevent DNS rebinding, the Host header must be an IP address, `localhost` or the name configured for this server. Any
+client that reaches the port may read, but another site's page must not. Such a site could point its own name at this
+machine and read through a visitor's browser, which would send that name as the host.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ log = logging.getLogger("volgraph")
 HEAD_BYTES_MAX = 8192
 CONNECTIONS_MAX = 64
 CONNECTION_SECONDS = 30.0
-"""After this time a connection is closed, whatever it does."""
+"""The maximum lifetime of a connection, active or not."""
 CHECK_SECONDS = 5.0
 HEADERS = {
     "Cache-Control": "no-store",
@@ -39,14 +38,14 @@ HEADERS = {
 
 @frozen
 class Page:
-    """An answer. `kind` is its media type."""
+    """A response body. `kind` is its media type."""
 
     kind: str
     content: bytes
 
 
 Pages: TypeAlias = Mapping[str, Callable[[], Awaitable[Page]]]
-"""By path, what makes the page."""
+"""Maps each path to the function that builds its page."""
 
 
 @frozen
@@ -63,7 +62,7 @@ class HttpServer:
         self._listener: Listener | None = None
 
     async def start(self) -> None:
-        """EADDRINUSE, and other errors of the network."""
+        """Start listening. Raise EADDRINUSE or another network error on failure."""
         try:
             self._listener = await self.graph.seams.network.listen(self._host, self._port, self._accept)
         except OSError as error:
@@ -84,7 +83,7 @@ class HttpServer:
         return f"http://{host}:{self._listener.port}/"
 
     def require_own(self, host: str) -> None:
-        """Refuse a host that may be the name of another site."""
+        """Reject a Host header that could be another site's name."""
         name = host[1:].partition("]")[0] if host.startswith("[") else host.rpartition(":")[0] or host
         if name.lower() in ("localhost", self._host.lower()):
             return
@@ -111,7 +110,7 @@ class HttpServer:
 
 
 class Visit:
-    """One connection: a `Receiver`."""
+    """The `Receiver` for one connection."""
 
     def __init__(self, server: HttpServer, connection: Connection, began_at: float) -> None:
         self.connection, self.began_at = connection, began_at
@@ -146,7 +145,7 @@ class Visit:
             self._send(HTTPStatus.OK, await self._server.pages[path](), method == "HEAD")
         except Refusal as refusal:
             self._refuse(refusal)
-        except Exception:  # a page must not end the volume that it tells of
+        except Exception:  # a failing page must not stop the volume
             log.exception("the page %s cannot be made", head.partition("\r\n")[0])
             self._refuse(Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, "the log of volgraph tells more"))
 
@@ -163,7 +162,7 @@ class Visit:
 
 
 def _read(head: str) -> tuple[str, str, str]:
-    """Method, path without its query, and host."""
+    """Parse a request head into method, path without query, and host."""
     first, *lines = head.split("\r\n")
     words = first.split(" ")
     if len(words) != 3 or not words[2].startswith("HTTP/1."):

@@ -1,4 +1,4 @@
-"""Ends a process that was started for its clients, once it has had none for some time."""
+"""Idle shutdown for a process that was started only to serve clients."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from weakref import WeakSet
 from volgraph.graph import Graph
 
 LOOKS = 10
-"""How many times the clients are counted before a process ends."""
+"""The number of checks for clients per idle period."""
 
 _wanted: WeakSet[Graph] = WeakSet()
-"""The graphs whose disks a program wants that stays."""
+"""The graphs whose bricks a long-running process is waiting for."""
 
 
 def make_way(graph: Graph) -> None:
-    """End `until_idle` for this graph. The clients go on with the next owner."""
+    """Make `until_idle` return for this graph. The clients fail over to the next owner."""
     _wanted.add(graph)
 
 
 async def until_idle(graph: Graph, seconds: float) -> None:
-    """Return once no client has been attached for so long, or another program wants the disks."""
+    """Return once there has been no client for `seconds`, or another process wants the bricks."""
     from volgraph.translators.protocol.server import Server
 
     clock, accepted = graph.seams.clock, -1

@@ -1,4 +1,4 @@
-"""Keeps a graph that is open: heals it, and tells what happens to it."""
+"""Healing and event reporting for an open graph."""
 
 from __future__ import annotations
 
@@ -29,25 +29,27 @@ log = logging.getLogger("volgraph")
 
 @frozen
 class Plan:
-    """What a person has asked for."""
+    """The daemon's settings."""
 
     spec: SpecWords
     wait: float
-    """How long the bricks and servers may take to say that they are up."""
+    """How long to wait for bricks and servers to come up."""
     on_event: Sequence[str] = ()
-    """The words of the command for events."""
+    """The argv of the command to run for each event."""
     verify_every: float | None = None
-    """Seconds from the end of one comparison of everything to the next."""
+    """Seconds from the end of one scrub to the start of the next."""
     rate: float = math.inf
-    """Bytes a second that such a comparison reads at most."""
+    """The maximum read rate of a scrub, in bytes per second."""
     http: tuple[str, int] | None = None
-    """The host and port of the page."""
+    """The host and port of the status page."""
 
 
 @asynccontextmanager
 async def kept(graph: Graph, plan: Plan) -> AsyncIterator[str]:
-    """Keep a graph that has just been entered. There must be no `await` in between: else the first heals are not
-    heard. Yields the address of the page, or ""."""
+    """Run the daemon tasks for a graph, and yield the URL of the status page, or "".
+
+    Enter this right after the graph, with no `await` in between, or the first heals go unreported.
+    """
     manager, heals, on_event = ServiceManager(), Heals(graph, plan.spec), OnEvent(plan.on_event, plan.spec.name)
     with heard_by(on_event):
         async with _shown(graph, plan, heals) as url:
@@ -63,7 +65,7 @@ async def kept(graph: Graph, plan: Plan) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def _shown(graph: Graph, plan: Plan, heals: Heals) -> AsyncIterator[str]:
-    """The page, if it is wanted."""
+    """Serve the status page if the plan asks for it."""
     if plan.http is None:
         yield ""
         return
@@ -103,6 +105,6 @@ def _why_missing(afr: Afr, name: str) -> str:
 
 
 def _status(graph: Graph, mirrors: Sequence[Afr]) -> str:
-    """One sentence: `photos is up, without b`."""
+    """Return a one-line status, such as `photos is up, without b`."""
     missing = [child.name for afr in mirrors for child in afr.children if afr.copies.index[child] not in afr.copies.up]
     return f"{graph.top.name} is {graph.top.state.value}" + (f", without {', '.join(missing)}" if missing else "")

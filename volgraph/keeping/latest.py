@@ -1,4 +1,4 @@
-"""The latest answer to a question that costs something: many may ask, and it is worked out now and then only."""
+"""A cache for an expensive result that many callers poll."""
 
 from __future__ import annotations
 
@@ -15,22 +15,25 @@ R = TypeVar("R")
 
 FRESH_SECONDS = 5.0
 SHARE = 10
-"""Work takes at most one part in so many of the time."""
+"""Refreshing takes at most 1/SHARE of the time."""
 PATIENCE_SECONDS = 1.0
 
 
 @define(eq=False)
 class Latest(Generic[R]):
-    """Await it for the answer. If that is old, a new one is worked out, and the caller waits for it; but only for
-    `PATIENCE_SECONDS`: then it gets the old one, as a server that hangs must not hold up whoever watches it."""
+    """A cached result of `work`. Await a call to get it.
+
+    If the result is stale, a refresh starts and the caller waits for it. After `PATIENCE_SECONDS` the caller gets the
+    stale result instead, so that a hung server does not block monitoring.
+    """
 
     graph: Graph
     work: Callable[[], Awaitable[R]]
     first: R
-    """The answer as long as there is no other one."""
+    """The result to use until `work` has produced one."""
     _old: ReplyFuture[R] = field(init=False, factory=ReplyFuture)
     _new: ReplyFuture[R] = field(init=False, factory=ReplyFuture)
-    """Not settled while it is worked out."""
+    """Unresolved during a refresh."""
     _old_at: float = field(init=False, default=0.0)
 
     def __attrs_post_init__(self) -> None:
@@ -45,7 +48,7 @@ class Latest(Generic[R]):
         return await self._old
 
     def expire(self) -> None:
-        """Something has changed: the next caller has a new answer worked out."""
+        """Mark the result as stale, so that the next call refreshes it."""
         self._old_at = 0.0
 
     async def _renew(self) -> None:
@@ -54,7 +57,7 @@ class Latest(Generic[R]):
         self._old_at = math.inf
         try:
             answer = await self.work()
-        except Exception as error:  # the callers get it
+        except Exception as error:  # raised in the callers
             self._new.reject(error)
         else:
             self._new.resolve(answer)

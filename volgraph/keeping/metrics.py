@@ -1,4 +1,4 @@
-"""The state of a volume in the text format of Prometheus."""
+"""A volume's status in the Prometheus text format."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ OF_NODES: dict[str, tuple[str, Callable[[NodeStatus], float | None]]] = {
     "volgraph_healed_timestamp_seconds": ("end of the last heal", lambda node: node.healed_at),
     "volgraph_compared_timestamp_seconds": ("end of the last comparison of all files", lambda node: node.compared_at),
 }
-"""By name: what it tells, and where it stands. Nodes without a value are left out."""
+"""The help text and getter of each metric. Nodes without a value are omitted."""
 
 
 def metrics(health: Health) -> str:

@@ -1,7 +1,7 @@
-"""Runs a person's command for each event: to send a mail, or to show a notice on a desktop.
+"""Runs the operator's command for each event, for example to send mail or show a desktop notification.
 
-The facts reach it as environment variables. So no name of a file is ever a part of a command line, where a shell might
-take it for a command.
+The event's fields are passed as environment variables, so a file name never appears on a command line where a shell
+could execute it.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from .events import facts_of, visible
 log = logging.getLogger("volgraph")
 
 WAITING_MAX = 1000
-"""If more events wait for the command, the oldest ones are dropped."""
+"""The queue length. On overflow the oldest events are dropped."""
 COMMAND_SECONDS = 60.0
-"""After this time a command is killed: the next event waits for it."""
+"""A command is killed after this time, because it blocks the next event."""
 LAST_SECONDS = 10.0
-"""How long the commands may take that are left when the volume is closed."""
+"""The time allowed for the remaining commands when the volume is closed."""
 
 
 class OnEvent(logging.Handler):
-    """Takes the events from the log. `run` runs the command, for one event after the other."""
+    """A log handler that queues events. `run` executes the command for one event at a time."""
 
     def __init__(self, command: Sequence[str], spec: str) -> None:
         super().__init__()
@@ -38,7 +38,7 @@ class OnEvent(logging.Handler):
         self._waiting: deque[dict[str, str]] = deque(maxlen=WAITING_MAX)
         self._news: ReplyFuture[None] = ReplyFuture()
         self._done: ReplyFuture[None] = ReplyFuture()
-        """Settled when no event waits any more."""
+        """Resolved when the queue has drained."""
 
     def emit(self, record: logging.LogRecord) -> None:
         facts = facts_of(record)
@@ -58,7 +58,7 @@ class OnEvent(logging.Handler):
             self._done = ReplyFuture()
 
     async def rest(self) -> None:
-        """Wait for the commands that are left, as the volume is about to be closed."""
+        """Wait for the queued commands, before the volume is closed."""
         with anyio.move_on_after(LAST_SECONDS, shield=True):
             if self._news.settled:
                 await self._done

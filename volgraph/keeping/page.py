@@ -1,7 +1,6 @@
-"""The page that shows how a volume is, and the same for programs.
+"""The status page of a volume, and its machine-readable forms.
 
-`/` is `browser/index.html`. Its script asks for `/health.json` again and again, and draws it. `/metrics` is for
-Prometheus.
+`/` serves `browser/index.html`, whose script polls `/health.json` and renders it. `/metrics` is for Prometheus.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ if TYPE_CHECKING:
     from volgraph.translators.cluster.afr.healing.waiting import Waiting
 
 Answers: TypeAlias = "tuple[dict[str, Waiting], dict[str, Probe]]"
-"""What the nodes have answered, by their names."""
+"""The heal backlog and the probe results, by node name."""
 
 FOLDER = Path(__file__).parent / "browser"
 FILES = {
@@ -46,7 +45,7 @@ CONFLICTS_SHOWN = 100
 
 
 class HealthPage(logging.Handler):
-    """Takes the latest events from the log."""
+    """The status pages, and a log handler that collects recent events for them."""
 
     def __init__(self, graph: Graph, spec: SpecWords, heals: Heals) -> None:
         super().__init__()
@@ -67,19 +66,22 @@ class HealthPage(logging.Handler):
             self._answers.expire()
 
     async def _health(self) -> Health:
-        """Which nodes are up is known here, and always that of this moment. Only their answers may be older: nobody
-        reads the size of a disk that is away."""
+        """Return the volume's health.
+
+        Node states are always current; only probe results may be cached. Those of offline bricks are dropped, so that
+        no size is shown for them.
+        """
         to_heal, probes = await self._answers()
         away = {node.name for node in self._graph.nodes if not node.below and node.state is not State.UP}
         known = {name: probe for name, probe in probes.items() if name not in away}
         return judged(status_of(self._graph.top, to_heal, known), self._spec)
 
     async def _ask(self) -> Answers:
-        """All that costs questions to disks and servers."""
+        """Collect everything that needs I/O to bricks and servers."""
         nodes = self._graph.nodes
         try:
             return await waiting(nodes), await probe(nodes)
-        except OSError:  # a copy has gone while it was asked
+        except OSError:  # a replica went offline during the query
             return {}, {}
 
     async def _as_json(self) -> Page:
@@ -92,14 +94,14 @@ class HealthPage(logging.Handler):
         return Page("application/json", json.dumps(told).encode())
 
     def _is_needed(self, command: NextCommand) -> bool:
-        """A mirror that is kept heals by itself, unless its option self-heal-daemon is off."""
+        """Return False for a plain `heal` command if every mirror has self-heal-daemon on, as it then heals itself."""
         from volgraph.translators.cluster.afr import Afr
 
         by_itself = all(afr.self_heal_daemon for afr in self._graph.find(Afr))
         return not by_itself or command.line != self._spec.command("heal")
 
     def _decision(self, open: OpenConflict) -> dict[str, Any]:
-        """A conflict, with the command that keeps each version."""
+        """Return a conflict as JSON, with the command that selects each version."""
 
         def command(copy: str) -> str:
             return self._spec.command("heal", "--resolve", f"source={copy}", path=open.path)

@@ -1,7 +1,7 @@
-"""Compares all files of all copies, byte by byte, again and again: a disk may forget or flip bits without an error.
+"""Periodic scrubs: byte-for-byte comparison of all replicas, since a disk can lose or corrupt data silently.
 
-A comparison may take days. Its place stands on the bricks, and so does the time of its end, so a process that is
-started again goes on with the same plan.
+A scrub may take days. Its position and completion time are stored on the bricks, so a restarted process keeps to the
+same schedule.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import Afr, HealReport
 
 SLEEP_SECONDS = 3600.0
-"""The date is looked at again after this time: a person may set the clock."""
+"""The longest sleep before the date is checked again, in case the clock was changed."""
 RETRY_SECONDS = 60.0
 """The pause after an error."""
 
 
 @define(eq=False)
 class Scrubs:
-    """The plan for one mirror."""
+    """The scrub schedule of one mirror."""
 
     afr: Afr
     every: float
     rate: float = math.inf
-    """Bytes a second."""
+    """Bytes per second."""
     _ended_at: float = field(init=False, default=0.0)
-    """For bricks that do not keep it."""
+    """When the last scrub ended, for bricks that do not store it."""
 
     async def run(self) -> None:
         while True:
@@ -54,7 +54,7 @@ class Scrubs:
         return last + self.every - self._now()
 
     async def _compare(self) -> None:
-        """Compare everything, as long as no copy goes away. What is left then comes first the next time."""
+        """Scrub until done, or until a replica goes offline. The next scrub starts with what is left."""
         from .unhurried import Unhurried
 
         report: HealReport | None = None
@@ -81,6 +81,6 @@ class Scrubs:
         return self.afr.seams.clock.time_ns() / 1e9
 
     async def _all_copies_up(self, up: bool) -> None:
-        """Return as soon as all copies take part, or as soon as one does not."""
+        """Wait until all replicas are active or, if `up` is false, until one is not."""
         while (len(self.afr.copies.up) == len(self.afr.children)) is not up:
             await self.afr.graph.next_change()

@@ -1,8 +1,8 @@
-"""Wakes the healer of a mirror where nothing else would.
+"""Triggers heals that nothing else would start.
 
-A healer wakes by itself when a child comes back, and after a change of its own that a child missed. But other programs
-may change the same bricks. If a copy misses a change of theirs, and they end before they heal it, the mirror would live
-on with one copy of that file.
+A healer wakes by itself when a child comes back, and when a child misses one of this client's changes. But other
+clients may use the same bricks. If a replica misses one of their changes and they exit before healing it, the file
+would stay under-replicated.
 """
 
 from __future__ import annotations
@@ -21,21 +21,25 @@ if TYPE_CHECKING:
 
 FULL = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
 LOOK_SECONDS = 5.0
-"""How often the bricks are asked what bears marks."""
+"""How often the bricks are polled for objects with pending counters."""
 SECONDS_A_MARK = 0.001
-"""With a long list of marks they are asked less often: a second is added for a thousand marks. How long the answer took
-must not count: where the machine or the network is busy, what a copy has missed would wait for minutes."""
+"""Added to the polling interval per pending object: one second per thousand.
+
+The interval must not depend on how long a poll took, or a busy machine or network would delay heals by minutes.
+"""
 AGAIN_SECONDS = 60.0
-"""The healer is not woken for the same file before. A file that a program writes without a pause has marks at every
-look, and each heal would make the program wait."""
+"""The minimum time between heals triggered for one file.
+
+A file that is written continuously is dirty at every poll, and each heal would stall the writer.
+"""
 ROOM_SECONDS = 30.0
-"""The pause before a disk that was full is tried again."""
+"""The delay before retrying a heal that hit a full disk."""
 RETRY_SECONDS = 600.0
-"""How often the healer tries again what it could not heal."""
+"""How often the healer retries what it could not heal."""
 
 
 def look_for_stale_copies(graph: Graph) -> None:
-    """For all mirrors, as long as the graph is open."""
+    """Start polling every mirror, for as long as the graph is open."""
     from volgraph.translators.cluster.afr import Afr
 
     for afr in graph.find(Afr):
@@ -46,16 +50,15 @@ def look_for_stale_copies(graph: Graph) -> None:
 class Staleness:
     afr: Afr
     _left: set[Gfid] = field(init=False, factory=set)
-    """What the healer could not heal."""
+    """The objects that the healer could not heal."""
     _undecided: dict[Gfid, tuple[int, ...]] = field(init=False, factory=dict)
-    """The directories with names in conflict, and when each copy of them has last changed."""
+    """The directories with entry conflicts, with their mtime on each replica."""
     _no_room: set[Gfid] = field(init=False, factory=set)
-    """Those of them for which a disk was full."""
+    """The members of `_left` that failed because a disk was full."""
     _free: dict[str, int] = field(init=False, factory=dict)
-    """The free bytes of each brick after that."""
+    """The free bytes of each brick after that failure."""
     _woken: dict[Gfid, float] = field(init=False, factory=dict)
-    """When the healer was woken for an object, if that has marks still. One that was healed is left out: its marks are
-    new ones."""
+    """When a heal was triggered for each pending object. Healed objects are dropped: any counters on them are new."""
 
     def __attrs_post_init__(self) -> None:
         self.afr.crawler.listeners.append(self._heard)
@@ -90,7 +93,7 @@ class Staleness:
                 marked = await self.afr.crawler.marked() or set()
             recent = {gfid: at for gfid, at in self._woken.items() if gfid in marked and now - at < AGAIN_SECONDS}
             self._woken = recent
-            # An object with marks may be under change at this moment. So only those count that had marks before, too.
+            # An object may be dirty because it is being changed right now. Count only those seen in two polls.
             stale = (marked & before) - self._left - recent.keys()
             waited = now - tried_at
             if stale or waited >= RETRY_SECONDS or (waited >= ROOM_SECONDS and await self._has_more_room()):
@@ -101,8 +104,10 @@ class Staleness:
             pause = LOOK_SECONDS + SECONDS_A_MARK * len(marked)
 
     async def _look_for_more_conflicts(self) -> None:
-        """Heal each directory again that has a name in conflict, if a copy of it has changed. It bears marks until a
-        person decides, so another conflict in it would not show."""
+        """Heal each directory with an entry conflict again if it has changed on any replica.
+
+        Its pending counters stay until the operator decides, so they cannot signal a further conflict.
+        """
         for directory, before in list(self._undecided.items()):
             with suppress(OSError):
                 changed = await self._times_of(directory)
@@ -116,7 +121,7 @@ class Staleness:
         return tuple(copy.iatt.mtime_ns for copy in copies)
 
     async def _has_more_room(self) -> bool:
-        """Has a brick more free bytes than after a heal that met a full disk?"""
+        """Return whether any brick has gained free space since a heal hit a full disk."""
         if not self._no_room:
             return False
         before, self._free = self._free, {}

@@ -1,4 +1,4 @@
-"""Logs when a volume goes down or comes up again, and when a mirror keeps a copy out."""
+"""Events for a volume that goes down or comes back, and for quarantined replicas."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import Afr
 
 ACCEPTING_SECONDS = 1.0
-"""A new disk is kept out for a moment also while `heal --accept` takes it in. Then there is nothing to tell."""
+"""The delay before reporting a quarantine. A new disk is quarantined briefly during `heal --accept`."""
 
 
 async def tell_states(graph: Graph, spec: SpecWords, changed: Callable[[], object] = lambda: None) -> None:
-    """For as long as the graph runs. `changed` is called after each change of a node."""
+    """Log state changes for as long as the graph runs. Call `changed` after each one."""
     from volgraph.translators.cluster.afr import Afr
 
     down, kept_out = dict[Translator, set[str]](), dict[Translator, set[str]]()
     while True:
-        mirrors = graph.find(Afr)  # a cluster that has changed gets new ones, and the old ones are stopped
+        mirrors = graph.find(Afr)  # when a cluster changes, its mirrors are replaced
         for afr in mirrors:
             before = kept_out.get(afr, set())
             if set(afr.kept_out) - before:
@@ -38,7 +38,7 @@ async def tell_states(graph: Graph, spec: SpecWords, changed: Callable[[], objec
         for node in dict.fromkeys([*mirrors, graph.top]):
             ways = _ways_back(node) if node.state is State.DOWN else []
             if node.state is State.DOWN and not (node in down and down[node].issuperset(ways)):
-                down.setdefault(node, set()).update(ways)  # again if a server is back, and refuses the password
+                down.setdefault(node, set()).update(ways)  # log again for a new remedy, such as a wrong password
                 reason = (node.down_reason or "down") + (f" ({'; '.join(ways)})" if ways else "")
                 tell(logging.WARNING, f"{node.name} is down: {reason}", "down", volume=node.name, reason=reason)
             elif node.state is State.UP and node in down:
@@ -49,7 +49,7 @@ async def tell_states(graph: Graph, spec: SpecWords, changed: Callable[[], objec
 
 
 def _tell_kept_out(afr: Afr, copy: str, spec: SpecWords) -> None:
-    """Only a person can let such a copy in, so the log names the command."""
+    """Log a quarantine with the command that ends it, since only the operator can."""
     reason = afr.kept_out[copy]
     commands = list(commands_in(reason, [copy], spec))
     facts = {"mirror": afr.name, "copy": copy, "reason": reason, "command": commands[0].line if commands else ""}
@@ -59,6 +59,6 @@ def _tell_kept_out(afr: Afr, copy: str, spec: SpecWords) -> None:
 
 
 def _ways_back(top: Translator) -> list[str]:
-    """What a person does about the servers and disks below a node that are away."""
+    """Return the remedies for the offline servers and bricks below a node."""
     ways = dict.fromkeys(node.way_back for node in children_first(top) if node.state is State.DOWN and node.way_back)
     return [f"{way} and start this program again" if way.endswith(IN_SPEC) else way for way in ways]

@@ -1,4 +1,4 @@
-"""Tells the service manager that started this process how it is (see the man page sd_notify)."""
+"""Status notifications to the service manager; see sd_notify(3)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import suppress
 
 
 class ServiceManager:
-    """Messages go to the socket that NOTIFY_SOCKET names. Without it, none are sent."""
+    """Sends notifications to the socket named by NOTIFY_SOCKET, if that is set."""
 
     def __init__(self) -> None:
         self._address = os.environ.get("NOTIFY_SOCKET", "")
@@ -21,7 +21,7 @@ class ServiceManager:
         self._send("STOPPING=1")
 
     def status(self, text: str) -> None:
-        """One line for `systemctl status`. The same line is not sent twice."""
+        """Set the line shown by `systemctl status`, if it has changed."""
         if text != self._status:
             self._status = text
             self._send(f"STATUS={text}")
@@ -30,6 +30,6 @@ class ServiceManager:
         if not self._address:
             return
         address = f"\0{self._address[1:]}" if self._address.startswith("@") else self._address
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender, suppress(OSError):  # the volume matters more
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender, suppress(OSError):  # best effort
             sender.setblocking(False)
             sender.sendto(message.encode(errors="replace"), address)

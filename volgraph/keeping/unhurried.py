@@ -1,4 +1,4 @@
-"""The pace of a comparison that no caller waits for."""
+"""Throttling for background scrubs."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from volgraph.translators.cluster.afr.healing.pace import PAUSE_SECONDS, Pace
 from volgraph.translators.cluster.afr.replica_set import ReplicaSet
 
 SHARE = 5
-"""One part in so many of the time is work, so that programs that use the volume hardly notice."""
+"""A scrub works 1/SHARE of the time, so that clients barely notice it."""
 
 
 @define(eq=False)
 class Unhurried(Pace):
-    """Rests four times as long as it has worked, or longer to keep the rate."""
+    """Sleeps four times as long as it has worked, or longer if the rate limit requires."""
 
     async def rest(self, afr: ReplicaSet) -> None:
         clock = afr.seams.clock
