@@ -29,7 +29,7 @@ from .network import (
 )
 from .peers import Peer, peer_of
 from .types import Buffer
-from .unix_sockets import is_path, is_through_descriptor, listening
+from .unix_sockets import is_path, listening
 
 
 def _errno_of(error: OSError) -> int | None:
@@ -85,7 +85,7 @@ class Sockets:
 
         if is_path(host):
             listen = loop.create_unix_server
-            if sys.version_info >= (3, 13) and is_through_descriptor(host):
+            if sys.version_info >= (3, 13):  # the caller removes the file, as on every other loop
                 listen = partial(listen, cleanup_socket=False)
             return LoopListener(await listen(made, sock=listening(host)), 0)
         server = await loop.create_server(made, host, port)
@@ -260,7 +260,13 @@ class LoopConnection(asyncio.BufferedProtocol):
     def _write(self, buffers: Sequence[Buffer]) -> None:
         if self._transport is None or self._transport.is_closing():
             return
-        self._transport.writelines(buffers)
-        if self._transport.get_write_buffer_size() > SEND_BUFFER_BYTES_MAX:
+        # From Python 3.12 on, asyncio may never drain a trailing empty buffer, and spins instead (CPython gh-155888).
+        self._transport.writelines(buffers if all(buffers) else [each for each in buffers if each])
+        unsent = self._transport.get_write_buffer_size()
+        if unsent > SEND_BUFFER_BYTES_MAX:
             self._error = fail(errno.ENOBUFS, self.peer)
             self._transport.abort()
+        elif unsent > MUCH_UNSENT:
+            # In early 3.12 and 3.13 releases `writelines` ignores the high-water mark, so `resume_writing` would never
+            # be called. Setting the limits makes the transport check it.
+            self._transport.set_write_buffer_limits(MUCH_UNSENT, LITTLE_UNSENT)

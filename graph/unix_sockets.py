@@ -13,14 +13,12 @@ def is_path(host: str) -> bool:
     return host.startswith("/")
 
 
-def is_through_descriptor(path: str) -> bool:
-    """Does this path lead to another file once the descriptor is closed? Then the socket is removed by who made it, and
-    by its lasting path. An event loop that removed it at the end could meet a stranger's file."""
-    return path.startswith("/proc/self/fd/")
-
-
 def listening(path: str) -> socket.socket:
-    """A socket at a path, for this user alone. EADDRINUSE: something is there already."""
+    """Return a listening socket at `path` that only this user can reach. Raise EADDRINUSE if the path exists.
+
+    The caller removes the file. Closing a listener must not: by then a path below /proc/self/fd may name another file,
+    and in a forked child the file belongs to the parent.
+    """
     made = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         made.setblocking(False)

@@ -13,6 +13,7 @@ import anyio.lowlevel
 import attrs
 import pytest
 
+from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Buffer, ReplyFuture
 from volgraph.graph.network import Connection
 from volgraph.graph.peers import Peer
@@ -100,7 +101,7 @@ async def test_bytes_arrive_in_order_both_ways() -> None:
 
     connection.send((data[:10], memoryview(data)[10:1000]))
     connection.send((data[1000:],))
-    with anyio.fail_after(20):
+    with anyio.fail_after(HANG_SECONDS):
         await ear.hears(len(data))
 
     assert bytes(ear.heard) == data
@@ -119,7 +120,7 @@ async def test_what_is_sent_in_one_turn_arrives_together() -> None:
 
     for number in range(100):
         connection.send((b"%04d" % number,))
-    with anyio.fail_after(20):
+    with anyio.fail_after(HANG_SECONDS):
         await far.hears(400)
 
     assert bytes(far.heard) == b"".join(b"%04d" % number for number in range(100))
@@ -137,13 +138,13 @@ async def test_each_side_hears_once_that_the_other_has_closed() -> None:
     accepted, far = await take.first()
 
     accepted.close()
-    with anyio.fail_after(20):
+    with anyio.fail_after(HANG_SECONDS):
         await far.ends()
         await ear.ends()
     connection.send((b"into the void",))
     connection.close()
     accepted.close()
-    await anyio.sleep(0.01)
+    await anyio.wait_all_tasks_blocked()
 
     assert len(far.lost_with) == len(ear.lost_with) == 1
     listener.close()
@@ -157,7 +158,7 @@ async def test_a_peer_that_does_not_read_is_dropped(monkeypatch: pytest.MonkeyPa
     listener = await Sockets().listen("127.0.0.1", 0, take)
     with socket.create_connection(("127.0.0.1", listener.port)) as deaf:
         accepted, ear = await take.first()
-        with anyio.fail_after(20):
+        with anyio.fail_after(HANG_SECONDS):
             while not ear.lost_with:
                 accepted.send((bytes(1 << 20),))
                 await anyio.lowlevel.checkpoint()
@@ -185,7 +186,7 @@ async def test_a_peer_that_reads_no_more_makes_the_other_side_wait() -> None:
     assert not ear.relieved
 
     accepted.read_on()
-    with anyio.fail_after(20):
+    with anyio.fail_after(HANG_SECONDS):
         await far.hears(len(data) + 8)
         while not ear.relieved:
             await ear.changes()
@@ -212,10 +213,29 @@ async def test_what_was_sent_before_the_end_arrives() -> None:
     accepted.send((b"the last",))
     accepted.finish()
     accepted.send((b"too late",))
-    with anyio.fail_after(20):
+    with anyio.fail_after(HANG_SECONDS):
         assert await ear.ends() is None
         assert await far.ends() is None
     assert bytes(ear.heard) == data + b"the last"
+    listener.close()
+
+
+@pytest.mark.parametrize("buffers", [(b"reply", b""), (b"", b"reply"), (b"",)])
+async def test_an_empty_buffer_does_not_block_the_connection(buffers: tuple[bytes, ...]) -> None:
+    """The reply to a read at the end of a file ends with an empty buffer."""
+    take = Taker()
+    listener = await Sockets().listen("127.0.0.1", 0, take)
+    ear = Ear()
+    connection = await Sockets().connect("127.0.0.1", listener.port, ear)
+    _, far = await take.first()
+
+    connection.send(buffers)
+    connection.finish()
+    with anyio.fail_after(HANG_SECONDS):
+        assert await far.ends() is None
+        assert await ear.ends() is None
+
+    assert bytes(far.heard) == b"".join(buffers)
     listener.close()
 
 
@@ -245,7 +265,7 @@ async def test_a_unix_socket_carries_bytes_and_tells_who_is_there(tmp_path: Path
     accepted, _ = await take.first()
 
     connection.send((b"text",))
-    with anyio.fail_after(20):
+    with anyio.fail_after(HANG_SECONDS):
         await ear.hears(4)
 
     me = Peer(os.getpid(), os.geteuid(), os.getegid(), tuple(os.getgroups()))
@@ -260,6 +280,16 @@ async def test_a_unix_socket_carries_bytes_and_tells_who_is_there(tmp_path: Path
     listener.close()
 
 
+async def test_closing_a_unix_listener_leaves_the_file_to_its_owner(tmp_path: Path) -> None:
+    listener = await Sockets().listen(f"{tmp_path}/socket", 0, Taker())
+
+    listener.close()
+    await anyio.lowlevel.checkpoint()
+
+    assert (tmp_path / "socket").is_socket()
+
+
+@pytest.mark.filterwarnings("ignore:.*is multi-threaded:DeprecationWarning")  # earlier tests leave idle workers
 async def test_a_forked_child_keeps_no_socket(tmp_path: Path) -> None:
     """Neither the one that listens nor a connection outlives the parent in its child."""
     take, path = Taker(), f"{tmp_path}/door"
@@ -280,7 +310,7 @@ async def test_a_forked_child_keeps_no_socket(tmp_path: Path) -> None:
     try:
         assert os.read(ready, 4) == b"none"
         connection.close()
-        with anyio.fail_after(20):
+        with anyio.fail_after(HANG_SECONDS):
             assert await far.ends() is None  # though the child is alive
         listener.close()
         await anyio.lowlevel.checkpoint()
