@@ -62,7 +62,8 @@ class _LaterInit(_Later):
         self.fields, self.left = fields, FIRST_OBJECTS
 
     def __get__(self, instance: object, _: type | None = None) -> Any:
-        if instance is not None and self.left > 0 and can_fill(self.cls, self.fields):
+        # `inspect.signature` may bind `__init__` to the class itself. It needs the real method.
+        if isinstance(instance, self.cls) and self.left > 0 and can_fill(self.cls, self.fields):
             self.left -= 1
             return partial(self._fill, instance)
         return super().__get__(instance)
