@@ -13,7 +13,8 @@ from volgraph.graph.disk import Disk
 
 AS_CONDAS_PYTHON = """
 import asyncio, os, sys
-del os.copy_file_range, os.RWF_NOWAIT
+for name in ("copy_file_range", "RWF_NOWAIT"):
+    vars(os).pop(name, None)
 real = os.preadv
 def preadv(fd, buffers, offset, flags=0):
     if flags:

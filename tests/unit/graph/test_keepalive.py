@@ -8,6 +8,7 @@ from typing import Any
 import anyio
 import pytest
 
+from tests.support.waiting import HANG_SECONDS
 from volgraph.graph.keepalive import keep_alive
 from volgraph.graph.sockets import Sockets
 
@@ -37,7 +38,7 @@ async def test_both_ends_of_a_connection_are_kept_alive(monkeypatch: pytest.Monk
     listener = await Sockets().listen("127.0.0.1", 0, accept)
     connection = await Sockets().connect("127.0.0.1", listener.port, Deaf())
 
-    with anyio.fail_after(5):
+    with anyio.fail_after(HANG_SECONDS):
         await taken.wait()
     connection.close()
     accepted[0].close()

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import errno
 import inspect
-import time
 from pathlib import Path
 
 import anyio
@@ -15,6 +14,7 @@ import attrs
 import pytest
 
 from tests.support.leaf import Both, Leaf
+from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import ROOT_LOC, Call, ChildDown, ChildUp, Event, Graph, ReplyFuture, State, Translator
 from volgraph.graph.graph import DEPTH_MAX
 from volgraph.graph.tasks import DRAIN_SECONDS
@@ -94,7 +94,7 @@ async def test_what_a_child_says_becomes_the_state_of_those_that_pass_it_on() ->
 
 async def test_waiting_for_a_silent_child_ends_after_the_time_given() -> None:
     async with Graph(Leaf("a", says="nothing")) as graph:
-        with anyio.fail_after(5):
+        with anyio.fail_after(HANG_SECONDS):
             await graph.heard_from_top(0.01)
         assert graph.top.state is State.UNKNOWN
 
@@ -237,7 +237,7 @@ async def test_work_under_way_is_finished_though_a_scope_around_the_whole_graph_
         async with Graph(Leaf("a")) as graph:
             graph.tasks.start(work())
             scope.cancel()
-            await anyio.sleep(60)
+            await anyio.sleep_forever()
     assert done == ["work"]
 
 
@@ -269,12 +269,26 @@ async def test_work_that_never_waits_gets_no_task_and_other_work_outlives_its_ca
         assert await coming == "news"
 
 
-async def test_a_graph_that_is_cancelled_does_not_wait_for_a_daemon_that_has_not_begun() -> None:
+@pytest.fixture
+def drain_timeouts(monkeypatch: pytest.MonkeyPatch) -> list[anyio.CancelScope]:
+    """Collect the cancel scopes that limit how long a closing graph waits for its tasks."""
+    scopes, move_on_after = [], anyio.move_on_after
+
+    def record(seconds, shield=False):
+        scope = move_on_after(seconds, shield)
+        if seconds == DRAIN_SECONDS:
+            scopes.append(scope)
+        return scope
+
+    monkeypatch.setattr(anyio, "move_on_after", record)
+    return scopes
+
+
+async def test_a_graph_that_is_cancelled_does_not_wait_for_a_daemon_that_has_not_begun(drain_timeouts) -> None:
     async def loop() -> None:
         await anyio.sleep_forever()
 
     early, late = loop(), loop()
-    started = time.monotonic()
     with anyio.CancelScope() as scope:
         async with Graph(Leaf("a")) as graph:
             scope.cancel()
@@ -285,7 +299,7 @@ async def test_a_graph_that_is_cancelled_does_not_wait_for_a_daemon_that_has_not
                 graph.tasks.start_daemon(late)
 
     assert inspect.getcoroutinestate(early) == inspect.getcoroutinestate(late) == inspect.CORO_CLOSED
-    assert time.monotonic() - started < DRAIN_SECONDS / 3
+    assert [scope.cancel_called for scope in drain_timeouts] == [False]
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
@@ -298,15 +312,15 @@ async def test_work_that_is_cancelled_before_its_first_step_is_answered_and_not_
         coming = graph.tasks.start(work())
         for task in asyncio.all_tasks() - before:
             task.cancel()
-        with anyio.fail_after(5), pytest.raises(OSError) as raised:
+        with anyio.fail_after(HANG_SECONDS), pytest.raises(OSError) as raised:
             await coming
         assert raised.value.errno == errno.ENOTCONN
-        with anyio.fail_after(5):
+        with anyio.fail_after(HANG_SECONDS):
             await graph.tasks.finish()
 
 
 @pytest.mark.parametrize("turns", range(4))
-def test_the_end_of_a_loop_does_not_wait_for_a_daemon_that_has_not_begun(turns: int) -> None:
+def test_the_end_of_a_loop_does_not_wait_for_a_daemon_that_has_not_begun(turns: int, drain_timeouts) -> None:
     """`asyncio.run` cancels every task of its loop at once, `turns` of the loop after the daemon was started."""
 
     async def loop() -> None:
@@ -322,11 +336,9 @@ def test_the_end_of_a_loop_does_not_wait_for_a_daemon_that_has_not_begun(turns: 
             asyncio.get_running_loop().stop()
             await anyio.sleep_forever()
 
-    started = time.monotonic()
     with pytest.raises(RuntimeError, match="stopped before"):
         asyncio.run(hold())
-
-    assert time.monotonic() - started < DRAIN_SECONDS / 3
+    assert [scope.cancel_called for scope in drain_timeouts] == [False]
 
 
 def test_a_failed_task_group_of_the_program_does_not_cancel_the_end_of_a_graph() -> None:

@@ -10,6 +10,7 @@ import pytest
 import volgraph
 from tests.support.mounting.fake_kernel import Refused, fake_kernel
 from tests.support.protocol.wired import wired
+from tests.support.waiting import HANG_SECONDS
 from volgraph import Translator
 from volgraph.command import main
 from volgraph.graph import (
@@ -134,7 +135,7 @@ async def test_a_server_answers_with_eio_and_goes_on(caplog):
         fd = Fd((await top.lookup(call, Loc(parent=ROOT_LOC.gfid, name=b"f"))).iatt.gfid)
 
         async def fails(answer):
-            with anyio.fail_after(5), pytest.raises(OSError) as caught:
+            with anyio.fail_after(HANG_SECONDS), pytest.raises(OSError) as caught:
                 await answer
             assert caught.value.errno == errno.EIO
 
