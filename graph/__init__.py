@@ -28,6 +28,13 @@ To be read in this order:
     lazy_attrs, first_objects   classes of plain fields, which cost little to import
 """
 
+import errno
+import sys
+
+# Everything that opens a volume imports this package first. The modules below need Linux's errnos and system calls.
+if sys.platform not in ("linux", "android") or not hasattr(errno, "EUCLEAN"):
+    raise OSError(errno.ENOSYS, "volgraph requires Linux")
+
 from .answers import Answers, Fop, Outcome, fan_out, wind
 from .capabilities import EVERYTHING, Capability
 from .checks import all_capabilities

@@ -117,4 +117,5 @@ def _before_fork() -> None:
     finish_imports()
 
 
-os.register_at_fork(before=_before_fork)
+if hasattr(os, "register_at_fork"):  # pytest imports this package for its plugin, also on Windows
+    os.register_at_fork(before=_before_fork)

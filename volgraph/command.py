@@ -67,6 +67,10 @@ def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
     )
     name = OTHER_NAMES.get(argv[0], argv[0]) if argv else ""
     if name in COMMANDS:
+        try:
+            import_module("volgraph.graph")
+        except OSError as error:  # not on Linux
+            parser.exit(1, f"{error.strerror}\n")
         import_module(f"{__package__}.commands.{COMMANDS[name].module}").register(commands)
     elif name and not name.startswith("-"):
         parser.error(f"there is no command '{name}'{close_to(name, (*COMMANDS, *OTHER_NAMES))}")

@@ -154,6 +154,7 @@ def __getattr__(name: str) -> Any:
         return import_module(f".{name}", __name__)
     if name not in _HOMES:
         raise AttributeError(f"module '{__name__}' has no attribute '{name}'")
+    import_module("volgraph.graph")  # says that Linux is required, before a module such as fcntl is found missing
     try:
         home = import_module(_HOMES[name], __name__)
     except ModuleNotFoundError as error:
