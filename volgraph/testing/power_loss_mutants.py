@@ -1,11 +1,9 @@
-"""In a checkout: plant bugs, and see which the tests find. `python -m volgraph.testing.power_loss_mutants`"""
+"""Plant durability bugs and report which of them the tests catch. Run with `python -m` in a checkout."""
 
+import os
 import runpy
 
 if __name__ == "__main__":
-    try:
-        runpy.run_module("tests.proofs.power_loss.mutants", run_name="__main__")
-    except ModuleNotFoundError as error:
-        if not (error.name or "").startswith("tests"):
-            raise
-        raise SystemExit("run this in a checkout of volgraph: what is installed has no tests") from None
+    if not os.path.isfile("tests/proofs/power_loss/mutants.py"):
+        raise SystemExit("run this in the top directory of a volgraph checkout: the installed package has no tests")
+    runpy.run_module("tests.proofs.power_loss.mutants", run_name="__main__")
