@@ -2,26 +2,35 @@
 # The .venv has the exact versions of pins.txt, so that no new release of a dependency turns an unchanged tree red.
 # To take over newer ones: `make newest` tries them, then `make pins` writes them into pins.txt.
 PYTHON ?= python3
+# The interpreters of `make matrix`: names to find on the PATH, or paths.
+PYTHONS ?= python3.11 python3.12 python3.13 python3.14
 # More tests at once than there are processors: those of servers wait for most of their time.
 JOBS ?= $(shell n=$$(nproc 2>/dev/null || echo 2); echo $$((n + (n + 1) / 2)))
 
 # Python keeps what it has compiled, whatever the shell says: else each process that a test starts compiles everything.
 export PYTHONDONTWRITEBYTECODE :=
 
-BIN := .venv/bin
-READY := .venv/ready
+VENV := .venv
+BIN := $(VENV)/bin
+READY := $(VENV)/ready
 PYTEST = $(BIN)/python -m pytest -q -rfEs -n $(JOBS)
 PIP := python -m pip --disable-pip-version-check
 NEWEST := .venv-newest
-EXTRAS := cli,fast,fsspec,test,programs,dev
+OLDEST := .venv-oldest
+TEST_EXTRAS := cli,fast,fsspec,test,programs
+EXTRAS := $(TEST_EXTRAS),dev
+FSSPEC_TESTS := tests/integration/api/test_fsspec*.py tests/integration/api/test_programs.py
 
-.PHONY: demo test test-rest check format bench interop soak newest pins
+.PHONY: demo test test-unit test-rest check format bench interop soak matrix oldest newest pins
 
 demo: $(READY)
 	@$(BIN)/volgraph demo $(ARGS)
 
 test: $(READY)
 	@HYPOTHESIS_PROFILE=ci $(PYTEST) tests/smoke tests/unit $(ARGS)
+
+test-unit: $(READY)
+	@HYPOTHESIS_PROFILE=ci $(PYTEST) tests/unit $(ARGS)
 
 test-rest: $(READY)
 	@HYPOTHESIS_PROFILE=ci $(PYTEST) tests/integration tests/properties $(ARGS)
@@ -46,6 +55,36 @@ interop: $(READY)
 soak: $(READY)
 	@HYPOTHESIS_PROFILE=soak $(PYTEST) -m '' -o faulthandler_timeout=3600 --ignore tests/interop $(ARGS)
 
+# The unit tests on each of PYTHONS, each in its own environment. A name stands for the first program of that name on
+# the PATH that runs, because a pyenv shim may exist and fail.
+matrix:
+	@status=0; ran=; summary=; \
+	for name in $(PYTHONS); do \
+	    case $$name in */*) candidates=$$name;; *) candidates=$$(echo "$$PATH:" | sed "s|:|/$$name:|g");; esac; \
+	    python=$$(IFS=:; for each in $$candidates; do "$$each" -c '$(print_executable)' 2>/dev/null && break; done); \
+	    if [ -z "$$python" ]; then summary="$${summary}NOT RUN: $$name (not found)\n"; continue; fi; \
+	    version=$$("$$python" -V | cut -d ' ' -f 2); ran=yes; result=passed; \
+	    venv=.venv-$$version-$$(echo "$$python" | cksum | cut -d ' ' -f 1); \
+	    echo "== Python $$version ($$python)"; \
+	    $(MAKE) --no-print-directory test-unit PYTHON="$$python" VENV="$$venv" || { result=FAILED; status=1; }; \
+	    summary="$$summary$$result: Python $$version ($$python)\n"; \
+	done; \
+	printf %b "$$summary"; \
+	[ -n "$$ran" ] || { echo 'no interpreter found; name some with: make matrix PYTHONS="/path/a /path/b"' >&2; exit 1; }; \
+	exit $$status
+
+# The unit and fsspec tests with the lowest version that pyproject.toml allows of each direct dependency.
+oldest: BIN := $(OLDEST)/bin
+oldest:
+	@$(check_python)
+	@$(PYTHON) -c '$(exit_unless_311)' || \
+	    { echo "the oldest releases need Python 3.11; run: make oldest PYTHON=python3.11" >&2; exit 1; }
+	@$(PYTHON) -m venv --clear $(OLDEST)
+	@$(PYTHON) -c "$$LOWEST_VERSIONS" >$(OLDEST)/pins.txt
+	@$(OLDEST)/bin/$(PIP) install -qq -r $(OLDEST)/pins.txt
+	@$(OLDEST)/bin/$(PIP) install -qq --no-index --no-build-isolation -e '.[$(TEST_EXTRAS)]'
+	@HYPOTHESIS_PROFILE=ci $(PYTEST) tests/unit $(FSSPEC_TESTS) $(ARGS)
+
 # The tests with the newest releases that pyproject.toml allows. `<` is a pinned version, `>` the newest one.
 newest:
 	@$(check_python)
@@ -54,13 +93,30 @@ newest:
 	@$(NEWEST)/bin/$(PIP) install -qq --no-build-isolation -e '.[$(EXTRAS)]'
 	@$(NEWEST)/bin/$(PIP) list --format=freeze --exclude-editable --exclude pip >$(NEWEST)/pins.txt
 	@diff pins.txt $(NEWEST)/pins.txt | grep '^[<>]' || echo "the pinned versions are the newest"
-	@$(MAKE) --no-print-directory test test-rest BIN=$(NEWEST)/bin READY=
+	@$(MAKE) --no-print-directory test test-rest VENV=$(NEWEST) READY=
 
 # From the oldest Python: what is released for it runs on the later ones, but not the other way round.
 pins:
-	@$(NEWEST)/bin/python -c 'import sys; sys.exit(sys.version_info[:2] != (3, 11))' 2>/dev/null || \
+	@$(NEWEST)/bin/python -c '$(exit_unless_311)' 2>/dev/null || \
 	    { echo "pins.txt is made with Python 3.11; first run: make newest PYTHON=python3.11" >&2; exit 1; }
 	@cp $(NEWEST)/pins.txt pins.txt
+
+exit_unless_311 := import sys; sys.exit(sys.version_info[:2] != (3, 11))
+print_executable := import os, sys; print(os.path.realpath(sys.executable))
+
+# Prints each requirement of pyproject.toml with `==` for `>=`. The `dev` tools run no test.
+define LOWEST_VERSIONS
+import sys, tomllib
+with open("pyproject.toml", "rb") as file:
+    toml = tomllib.load(file)
+extras = toml["project"]["optional-dependencies"]
+del extras["dev"]
+for requirement in sum(extras.values(), toml["build-system"]["requires"] + toml["project"]["dependencies"]):
+    if ">=" not in requirement:
+        sys.exit(f"pyproject.toml: {requirement} has no lower bound")
+    print(requirement.replace(">=", "==", 1))
+endef
+oldest: export LOWEST_VERSIONS := $(LOWEST_VERSIONS)
 
 define check_python
 $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || \
@@ -73,7 +129,7 @@ endef
 # no version then, but names what pins.txt lacks. It is built with the pinned setuptools, not with the newest.
 $(READY): pyproject.toml pins.txt
 	@$(check_python)
-	@$(BIN)/$(PIP) --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear .venv
+	@$(BIN)/$(PIP) --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(VENV)
 	@$(BIN)/$(PIP) install -qq --no-deps -r pins.txt
 	@$(BIN)/$(PIP) install -qq --no-index --no-build-isolation -e '.[$(EXTRAS)]'
 	@touch $@

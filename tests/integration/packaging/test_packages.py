@@ -2,6 +2,8 @@
 
 import os
 import re
+import subprocess
+import sys
 import tomllib
 from importlib.metadata import entry_points
 from pathlib import Path
@@ -70,3 +72,31 @@ def test_the_pins_are_exact_versions_and_nothing_else() -> None:
 
     assert lines
     assert [line for line in lines if not re.fullmatch(r"[\w.-]+==[\w.!+]+", line)] == []
+
+
+@pytest.mark.parametrize(
+    ("extra", "package", "first_working"),
+    [
+        ("fsspec", "fsspec", (2026, 6)),  # earlier ones walk a volume that is down as if it were empty
+        ("programs", "universal-pathlib", (0, 3, 2)),  # earlier ones fail at the first write
+    ],
+)
+def test_releases_that_are_known_not_to_work_are_excluded(extra: str, package: str, first_working: tuple) -> None:
+    bounds = dict(each.split(">=") for each in PYPROJECT["project"]["optional-dependencies"][extra])
+
+    assert tuple(map(int, bounds[package].split("."))) >= first_working
+
+
+@pytest.mark.parametrize("module", ["mutants", "power_loss_mutants"])
+@pytest.mark.parametrize("has_own_tests", [False, True])
+def test_outside_a_checkout_the_mutant_runners_print_one_line(module: str, has_own_tests: bool, tmp_path: Path) -> None:
+    if has_own_tests:
+        (tmp_path / "tests").mkdir()
+        (tmp_path / "tests" / "__init__.py").write_text("raise RuntimeError('the tests of another project')")
+
+    command = [sys.executable, "-m", f"volgraph.testing.{module}"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+
+    (line,) = done.stderr.splitlines()
+    assert "checkout" in line
+    assert (done.returncode, done.stdout) == (1, "")
