@@ -1,0 +1,534 @@
+"""Compatibility with every release: its API still exists, its bricks open, and its clients and servers interoperate.
+
+The old side runs from the git history in separate processes. The new side uses only the public API and the command
+line, so these tests do not depend on the layout of the package.
+"""
+
+import errno
+import fnmatch
+import json
+import os
+import re
+import stat
+from dataclasses import dataclass, replace
+from functools import cache, reduce
+from importlib import import_module, metadata
+from itertools import product
+from types import SimpleNamespace
+
+import pytest
+
+import volgraph
+from tests.support.cases import soak, soak_except
+from tests.support.gluster.our_server import our_server
+from tests.support.gluster.volfiles import volume
+from tests.support.releases import surface
+from tests.support.releases.checkouts import COMMITS, CURRENT, extract
+from tests.support.releases.client import CRASH_STATUS
+from volgraph.graph import Types, options_of
+
+FIRST, SECOND = COMMITS
+
+
+@pytest.fixture(scope="module")
+def releases(tmp_path_factory):
+    """Return a function that extracts a release on first use."""
+    return cache(lambda version: extract(version, tmp_path_factory.mktemp("release")))
+
+
+@pytest.fixture
+def release(releases, version):
+    return releases(version)
+
+
+each_release = pytest.mark.parametrize("version", COMMITS)
+
+
+# --- the public surface ----------------------------------------------------------------------------------------------
+
+
+@cache
+def surface_of(release):
+    return release.surface()
+
+
+def incompatibilities(old, new):
+    """Yield the reasons why a call that fits the parameters `old` may not fit `new`."""
+    kinds = {name: kind for name, kind, _ in new}
+    positional = [name for name, kind, _ in new if kind.startswith("POSITIONAL")]
+    for index, (name, kind, _) in enumerate(old):
+        if kind.startswith("VAR") and kind not in kinds.values():
+            yield f"*{name} is gone"
+        if kind == "POSITIONAL_ONLY" and index >= len(positional):
+            yield f"{name} is gone"
+        if kind == "POSITIONAL_OR_KEYWORD" and positional[index : index + 1] != [name]:
+            yield f"{name} is no longer argument {index}"
+        if "KEYWORD" in kind and kind != "VAR_KEYWORD" and "KEYWORD" not in kinds.get(name, ""):
+            yield f"{name} is no longer a keyword"
+    required = {name for name, _, optional in old if not optional}
+    required |= {name for name, (_, kind, _) in zip(positional, old, strict=False) if kind == "POSITIONAL_ONLY"}
+    for name, kind, optional in new:
+        if not optional and not kind.startswith("VAR") and name not in required:
+            yield f"{name} is now required"
+
+
+@pytest.mark.parametrize(
+    ("new", "compatible"),
+    [
+        (lambda a, b=1, *, c=1: 0, True),
+        (lambda a=1, b=1, d=1, *, c=1, e=1: 0, True),
+        (lambda a, b=1: 0, False),
+        (lambda a, b, *, c=1: 0, False),
+        (lambda a, *, b=1, c=1: 0, False),
+        (lambda a, /, b=1, *, c=1: 0, False),
+        (lambda a, d=1, b=1, *, c=1: 0, False),
+        (lambda a, b=1, *, c=1, d: 0, False),
+    ],
+)
+def test_the_signature_check_detects_breaking_changes(new, compatible):
+    old = surface.parameters(lambda a, b=1, *, c=1: 0)
+    assert (not list(incompatibilities(old, surface.parameters(new)))) == compatible
+
+
+@each_release
+def test_every_public_name_exists_and_accepts_its_arguments(release):
+    names, broken = surface_of(release)["names"], []
+    roots = {name: import_module(name) for name in surface.MODULES + surface.TRANSLATOR_PACKAGES}
+    roots["file"] = SimpleNamespace(**surface.file_classes())
+    for name, old in names.items():
+        root, _, path = name.partition(":")
+        try:
+            value = reduce(getattr, path.split("."), roots[root])
+        except AttributeError:
+            broken.append(f"{name} is gone")
+            continue
+        if old is not None:
+            broken += [f"{name}: {reason}" for reason in incompatibilities(old, surface.parameters(value) or [])]
+
+    assert {"volgraph:VolumeSync.heal", "volgraph.translators:Afr", "file:async.pread"} <= names.keys()
+    assert not broken, "\n".join(broken)
+
+
+@each_release
+def test_every_translator_accepts_its_options(release):
+    types = surface_of(release)["options"]
+    for name, keys in types.items():
+        cls = Types()[name]
+        for key, choices in keys.items():
+            if release.version == FIRST and choices is None and "*" in key:
+                continue  # 0.2.0 narrowed the patterns of ignored options, which also hid misspelled ones
+            declared = [option for option in options_of(cls) if option.matches(key)]
+            ignored = any(fnmatch.fnmatchcase(key, pattern) for pattern in cls.ignored_options)
+            assert declared or (ignored and choices is None), f"{name}: option {key} is gone"
+            for choice in choices or ():
+                declared[0].type.read(choice)
+
+    assert "fixed" in types["cluster/afr"]["quorum-type"]
+
+
+@each_release
+def test_every_command_has_its_flags(release):
+    commands = surface_of(release)["flags"]
+    lost = {name: set(flags) - set(surface.flags(*name.split())) for name, flags in commands.items()}
+
+    assert {"--full", "--dialect 1.3"} <= set(commands["heal"])
+    assert {name: flags for name, flags in lost.items() if flags} == {}
+
+
+@each_release
+def test_every_entry_point_is_installed(release):
+    installed = {(each.group, each.name): each for each in metadata.distribution("volgraph").entry_points}
+    for group, entries in release.entry_points.items():
+        for name in entries:
+            assert installed[group, name].load()
+
+
+def test_the_version_differs_from_the_first_release(run):
+    assert run("--version")[1].split() > ["volgraph", FIRST]
+
+
+# --- stored bricks ---------------------------------------------------------------------------------------------------
+
+LONG = (bytes(range(251)), 17_000)  # pattern and count: longer than one shard
+LONGER = (bytes(range(241)), 18_000)
+
+# Files come in pairs, so that a round-robin unify has one of each pair on each child.
+OLD_FILES = {
+    "empty": b"",
+    "long": LONG,
+    **{f"a b/{name}{n}": f"old {name}{n}".encode() for name in ("é", "removed", "renamed", "replaced") for n in "12"},
+    **{f"{directory}/f{n}": f"in {directory}".encode() for directory in ("removed", "renamed") for n in "12"},
+}
+
+
+def writes(files):
+    """Return the calls that write `files` below /t."""
+    directories = sorted({os.path.dirname(f"/t/{name}") for name in files})
+    return [
+        *(("makedirs", directory, 0o755, True) for directory in directories),
+        *(("write_bytes", f"/t/{name}", data) for name, data in files.items()),
+    ]
+
+
+OVERWRITTEN = {"a b/é1": b"new bytes", "a b/é2": b"", "long": LONGER}
+CREATED = {"new/deep/f1": b"new 1", "new/deep/f2": b"new 2"}
+REMOVED = ["a b/removed1", "a b/removed2", "removed/f1", "removed/f2"]
+RENAMED = {f"a b/renamed{n}": f"renamed{n}" for n in "12"} | {f"renamed/f{n}": f"moved/f{n}" for n in "12"}
+REPLACED = {f"a b/replaced{n}": b"a new file" for n in "12"}
+
+CREATIONS = writes(CREATED)
+UPDATES = [*writes(OVERWRITTEN), ("chmod", "/t/empty", 0o600), ("setxattr", "/t/empty", "user.colour", b"green")]
+REMOVALS = [  # every change that takes a name away from a file
+    *(("unlink", f"/t/{name}") for name in [*REMOVED, *REPLACED]),
+    ("rmdir", "/t/removed"),
+    *writes(REPLACED),
+    *(("rename", f"/t/a b/renamed{n}", f"/t/renamed{n}") for n in "12"),
+    ("rename", "/t/renamed", "/t/moved"),
+]
+
+
+def history(has_journal):
+    """Return the calls to make with all replicas online, and those to make while one is offline.
+
+    0.1.0 does not journal removals, so `docs/servers.md` asks for a heal before the upgrade. See
+    `test_unjournaled_removals_*`.
+    """
+    if has_journal:
+        return writes(OLD_FILES), CREATIONS + UPDATES + REMOVALS
+    return writes(OLD_FILES) + REMOVALS, CREATIONS + UPDATES
+
+
+def expanded(files):
+    return {name: data[0] * data[1] if isinstance(data, tuple) else data for name, data in files.items()}
+
+
+NEW_FILES = expanded(
+    {RENAMED.get(name, name): data for name, data in OLD_FILES.items() if name not in REMOVED}
+    | OVERWRITTEN
+    | CREATED
+    | REPLACED
+)
+
+
+def afr(name, *children):
+    """Without the background heal, so that a test can read before any heal."""
+    return volume(name, "cluster/afr", {"self-heal-daemon": "off"}, *children)
+
+
+def unify(name, namespace, *children):
+    return volume(name, "cluster/unify", {"namespace": namespace, "scheduler": "rr"}, *children)
+
+
+@dataclass(frozen=True)
+class Layout:
+    """A graph over bricks that are named by letters.
+
+    `replicas` are the groups of bricks that each hold all files. `offline` are the bricks that miss the changes.
+    `rivals` are the bricks that go offline next, to cause a split-brain.
+    """
+
+    volumes: str
+    replicas: tuple[str, ...]
+    offline: str
+    rivals: str = ""
+    namespaces: str = ""
+    versions: tuple[str, ...] = tuple(COMMITS)
+
+    def create(self, directory, metadata):
+        """Create empty bricks in `directory`, and return the path of the spec."""
+        if metadata == "xattr" and os.geteuid():
+            pytest.skip("NOT RUN: root, for trusted attributes")
+        bricks = ""
+        for name in "".join(self.replicas) + self.namespaces:
+            (directory / name).mkdir()
+            bricks += volume(name, "storage/posix", {"directory": directory / name, "metadata": metadata})
+        (directory / "volume.vol").write_text(bricks + self.volumes)
+        return directory / "volume.vol"
+
+
+PAIRS = afr("left", *"ab") + afr("right", *"cd")
+MIRROR = Layout(afr("mirror", *"ab"), ("a", "b"), "b", "a")
+NESTED = Layout(PAIRS + afr("top", "left", "right"), ("a", "b", "c", "d"), "cd", "ab")
+POOL = Layout(unify("pool", "n", *"ab"), ("ab",), "b", namespaces="n")
+POOL_OF_MIRRORS = Layout(
+    PAIRS + afr("names", *"mn") + unify("pool", "names", "left", "right"), ("ac", "bd"), "bdn", "acm", "mn"
+)
+MIRRORED = {
+    "afr": MIRROR,
+    "afr-of-three": Layout(afr("mirror", *"abc"), ("a", "b", "c"), "a"),
+    "nested-afr": NESTED,
+    "nested-afr-leaf": replace(NESTED, offline="a", rivals=""),
+    "unify-over-afr": POOL_OF_MIRRORS,
+    "afr-over-unify": Layout(POOL.volumes + afr("mirror", "pool", "c"), ("ab", "c"), "abn", "c", "n"),
+    "distribute-of-one": replace(
+        MIRROR, volumes=MIRROR.volumes + volume("top", "cluster/distribute", {}, "mirror"), rivals="", versions=(FIRST,)
+    ),
+    "distribute": Layout(
+        PAIRS + volume("top", "cluster/distribute", {}, "left", "right"), ("ac", "bd"), "bd", "ac", versions=(SECOND,)
+    ),
+    "shard": replace(
+        MIRROR,
+        volumes=MIRROR.volumes + volume("top", "features/shard", {"shard-block-size": "4MB"}, "mirror"),
+        versions=(SECOND,),
+    ),
+}
+POOLS = {"unify": POOL, "unify-over-afr": replace(POOL_OF_MIRRORS, offline="cd")}
+
+
+def each_layout(layouts, *, both_formats):
+    """Parametrize by release, layout and metadata format.
+
+    CI runs each layout with xattrs, and those in `both_formats` with a sidecar too.
+    """
+    cases = [
+        (pytest.param if metadata == "xattr" or name in both_formats else soak)(
+            version, layout, metadata, id=f"{version}-{name}-{metadata}"
+        )
+        for name, layout in layouts.items()
+        for version in layout.versions
+        for metadata in ("xattr", "sidecar")
+    ]
+    return pytest.mark.parametrize(("version", "layout", "metadata"), cases)
+
+
+def session(spec, calls, offline=""):
+    return str(spec), [str(spec.parent / name) for name in offline], calls
+
+
+def files_in_volume(vol):
+    paths = [f"{parent}/{name}" for parent, _, names in vol.walk("/t") for name in names]
+    return {path.removeprefix("/t/"): vol.read_bytes(path) for path in paths}
+
+
+def files_on_bricks(directory, bricks):
+    """Return the files below /t on a group of bricks, without the link files of distribute."""
+    found = {}
+    for top in (directory / name / "t" for name in bricks):
+        for path in top.rglob("*"):
+            if path.is_file() and not path.stat().st_mode & stat.S_ISVTX:
+                assert str(path.relative_to(top)) not in found, f"{path} is on two bricks"
+                found[str(path.relative_to(top))] = path.read_bytes()
+    return found
+
+
+def assert_same_files(found, expected):
+    """Compare by name: a diff of long contents would take minutes."""
+    assert sorted(found) == sorted(expected)
+    assert [name for name in expected if found[name] != expected[name]] == []
+
+
+def assert_has_the_changes(spec):
+    with volgraph.open_sync(spec) as vol:
+        assert_same_files(files_in_volume(vol), NEW_FILES)
+        assert stat.S_IMODE(vol.stat("/t/empty").st_mode) == 0o600
+        assert vol.getxattr("/t/empty", "user.colour") == b"green"
+
+
+def assert_clean(run, spec, replicas):
+    """Nothing is pending, all replicas hold the files of the volume, and a full comparison finds no difference."""
+    with volgraph.open_sync(spec) as vol:
+        assert vol.pending().clean
+        names = files_in_volume(vol).keys()
+    first, *others = (files_on_bricks(spec.parent, bricks) for bricks in replicas)
+    assert first.keys() == names
+    for other in others:
+        assert_same_files(other, first)
+    succeed(run, "heal", "--verify", spec)
+    succeed(run, "status", "--check", spec)
+
+
+def succeed(run, *arguments):
+    status, output = run(*map(str, arguments))
+    assert status == 0, output
+    return output
+
+
+@each_layout(MIRRORED, both_formats=["afr", "unify-over-afr"])
+def test_pending_heals_are_completed(release, layout, metadata, tmp_path, run):
+    spec, (online, offline) = layout.create(tmp_path, metadata), history(release.version != FIRST)
+    release.play(session(spec, online), session(spec, offline, layout.offline))
+    stale = next(bricks for bricks in layout.replicas if bricks[0] in layout.offline)
+    assert files_on_bricks(tmp_path, stale)["a b/é1"] == OLD_FILES["a b/é1"]
+
+    assert_has_the_changes(spec)
+    succeed(run, "heal", spec)
+
+    assert_has_the_changes(spec)
+    assert_clean(run, spec, layout.replicas)
+
+
+@pytest.fixture
+def unjournaled_removals(releases, tmp_path):
+    """The spec of a mirror on which 0.1.0 has removed, replaced and renamed files while a replica was offline."""
+    spec = MIRROR.create(tmp_path, "sidecar")
+    releases(FIRST).play(session(spec, writes(OLD_FILES)), session(spec, CREATIONS + UPDATES + REMOVALS, "b"))
+    return spec
+
+
+def test_unjournaled_removals_stay_if_the_first_release_heals_them(releases, unjournaled_removals, run):
+    releases(FIRST).command("heal", unjournaled_removals)
+
+    succeed(run, "heal", unjournaled_removals)
+
+    assert_has_the_changes(unjournaled_removals)
+    assert_clean(run, unjournaled_removals, MIRROR.replicas)
+
+
+def test_unjournaled_removals_are_undone_and_reported(unjournaled_removals, run):
+    """Without a journal entry, a removed file cannot be told from one that was added to the brick out of band."""
+    output = succeed(run, "heal", unjournaled_removals)
+
+    with volgraph.open_sync(unjournaled_removals) as vol:
+        files = files_in_volume(vol)
+    conflict_copies = [files.pop(name) for name in sorted(files) if ".conflict-" in name]
+    assert conflict_copies == [OLD_FILES[name] for name in REPLACED]
+    assert_same_files(files, NEW_FILES | {name: OLD_FILES[name] for name in REMOVED})
+    assert set(re.findall(r"^came back +/t/(.*?)  ", output, re.MULTILINE)) == {
+        "a b/removed1",
+        "a b/removed2",
+        "removed",
+    }
+
+
+@each_layout({name: layout for name, layout in MIRRORED.items() if layout.rivals}, both_formats=["afr"])
+def test_a_split_brain_stays_until_it_is_resolved(release, layout, metadata, tmp_path, run):
+    spec = layout.create(tmp_path, metadata)
+    release.play(
+        session(spec, writes({"both": b"old", "one": b"old", "other": b"old"})),
+        session(spec, writes({"both": b"first version", "one": b"new"}), layout.offline),
+        session(spec, writes({"both": b"second version", "other": b"new"}), layout.rivals),
+    )
+
+    for _ in range(2):  # before and after a heal
+        with volgraph.open_sync(spec) as vol:
+            assert vol.read_bytes("/t/one") == vol.read_bytes("/t/other") == b"new"
+            with pytest.raises(OSError, check=lambda error: error.errno == errno.EIO):
+                vol.read_bytes("/t/both")
+        assert run("heal", str(spec))[0] == 1
+        with volgraph.open_sync(spec) as vol:
+            assert {item.path for item in vol.pending().split_brain} == {b"/t/both"}
+        stored = {files_on_bricks(tmp_path, bricks)["both"] for bricks in layout.replicas}
+        assert stored == {b"first version", b"second version"}
+
+    succeed(run, "heal", "--resolve", "newest", spec)
+    with volgraph.open_sync(spec) as vol:
+        files = files_in_volume(vol)
+    assert [files.pop(name) for name in ("both", "one", "other")] == [b"second version", b"new", b"new"]
+    assert list(files.values()) == [b"first version"], "the conflict copy"
+    assert_clean(run, spec, layout.replicas)
+
+
+@each_layout(POOLS, both_formats=["unify"])
+def test_a_unify_child_catches_up(release, layout, metadata, tmp_path, run):
+    """0.2.0 keeps a backlog for an offline child. 0.1.0 has none, and can only create files then."""
+    spec, online, offline = layout.create(tmp_path, metadata), writes(OLD_FILES) + UPDATES, CREATIONS + REMOVALS
+    if release.version == FIRST:
+        online, offline = [*online, *REMOVALS, ("makedirs", "/t/new/deep")], CREATIONS
+    release.play(session(spec, online), session(spec, offline, layout.offline))
+    assert any(tmp_path.glob("n/.volgraph-debts/*")) == (release.version != FIRST)
+
+    assert_has_the_changes(spec)
+    succeed(run, "heal", spec)
+
+    assert_has_the_changes(spec)
+    assert_clean(run, spec, layout.replicas)
+    assert (tmp_path / layout.offline[0] / "t/new/deep").is_dir()
+
+
+@pytest.mark.parametrize("kind", ["directory", soak("file")])
+@each_layout({"afr": MIRROR, "unify": POOL}, both_formats=[])
+def test_a_rename_that_a_crash_interrupted_is_settled(release, layout, metadata, kind, tmp_path, run):
+    """The client exits when the rename reaches the brick b, which leaves dirty flags or a journal entry."""
+    spec, crashing = layout.create(tmp_path, metadata), tmp_path / "crashing.vol"
+    files = {"d/f1": b"one", "d/f2": b"two"}
+    release.play(session(spec, writes(files)))
+    renamed = "/t/d" if kind == "directory" else f"/t/{min(files_on_bricks(tmp_path, 'b'))}"
+    bricks = spec.read_text().removesuffix(layout.volumes).replace("volume b\n", "volume disk\n")
+    crashing.write_text(bricks + volume("b", "debug/crash-on-rename", {}, "disk") + layout.volumes)
+    release.play(session(crashing, [("rename", renamed, "/t/new")]), status=CRASH_STATUS)
+    if layout is POOL and release.version != FIRST:
+        assert (tmp_path / "n/.volgraph-journal").stat().st_size
+
+    moved = {f"/t/{name}".replace(renamed, "/t/new").removeprefix("/t/"): data for name, data in files.items()}
+    succeed(run, "heal", spec)
+    with volgraph.open_sync(spec) as vol:
+        assert files_in_volume(vol) in (files, moved)
+    assert_clean(run, spec, layout.replicas)
+
+
+def key_paths(value, prefix=""):
+    """Return the dotted path of each key in a JSON value."""
+    if isinstance(value, list):
+        return {path for item in value for path in key_paths(item, prefix)}
+    if isinstance(value, dict):
+        return {path for key, item in value.items() for path in (prefix + key, *key_paths(item, f"{prefix}{key}."))}
+    return set()
+
+
+@pytest.mark.parametrize(("command", "status"), [("status", 0), ("heal --info", 1)])
+def test_json_output_keeps_its_keys(releases, command, status, tmp_path):
+    """0.1.0 prints no JSON."""
+    release, spec = releases(SECOND), MIRROR.create(tmp_path, "sidecar")
+    release.play(
+        session(spec, writes({"both": b"old", "one": b"old"})),
+        session(spec, writes({"both": b"on a", "one": b"new"}), "b"),
+        session(spec, writes({"both": b"on b"}), "a"),
+    )
+    arguments = [*command.split(), "--format", "json", spec]
+    old, new = (key_paths(json.loads(each.command(*arguments, status=status))) for each in (release, CURRENT))
+    assert len(old) > 10
+    assert old - new == set()
+
+
+# --- clients and servers ---------------------------------------------------------------------------------------------
+
+
+def served_mirror(directory, *servers):
+    clients = ""
+    for name, server in zip("abc", servers, strict=False):
+        address = {"remote-host": "127.0.0.1", "remote-port": server.port, "remote-subvolume": "brick"}
+        clients += volume(name, "protocol/client", address)
+    (directory / "mirror.vol").write_text(clients + afr("mirror", *"abc"[: len(servers)]))
+    return directory / "mirror.vol"
+
+
+@pytest.mark.parametrize(
+    ("version", "old"),
+    soak_except(
+        product(COMMITS, ["a", "b", "a b", "client", "a client"]),
+        ci=[(FIRST, "a"), (FIRST, "b"), (FIRST, "client"), (SECOND, "a b"), (SECOND, "client")],
+    ),
+)
+def test_a_server_that_was_offline_is_healed_in_a_mixed_mirror(release, old, tmp_path, run):
+    """`old` lists the processes that run the release. The server b misses the changes."""
+    a, b, client = (release if name in old.split() else CURRENT for name in ("a", "b", "client"))
+    online, offline = history(FIRST not in (a.version, client.version))
+    with our_server(tmp_path, "a", checkout=a.directory) as first:
+        with our_server(tmp_path, "b", checkout=b.directory) as second:
+            spec = served_mirror(tmp_path, first, second)
+            client.play(session(spec, online))
+        client.play(session(spec, offline))
+        with our_server(tmp_path, "b", second.port, checkout=b.directory):
+            assert client.command("cat", f"{spec}:/t/a b/é1") == "new bytes"
+            client.command("heal", spec)
+            client.command("status", spec)
+
+            assert_has_the_changes(spec)
+            assert_clean(run, spec, "ab")
+            reported = re.findall(r"(\w+) is served by the first release", succeed(run, "status", spec))
+
+    assert reported == [name for name, server in zip("ab", (a, b), strict=True) if server.version == FIRST]
+    assert ("first release" in (tmp_path / "b.log").read_text()) == (client.version == FIRST)
+
+
+@pytest.mark.parametrize("name", ["b", "c"], ids=["replaced", "added"])
+def test_accepting_a_server_warns_about_servers_of_the_first_release(releases, name, tmp_path, run, caplog):
+    with our_server(tmp_path, "a", checkout=releases(FIRST).directory) as a, our_server(tmp_path, "b") as b:
+        CURRENT.play(session(served_mirror(tmp_path, a, b), writes(OLD_FILES)))
+        with our_server(tmp_path, "new") as new:
+            servers = {"a": a, "b": b, name: new}
+            output = succeed(run, "heal", "--accept", name, served_mirror(tmp_path, *servers.values())) + caplog.text
+
+    assert "a is served by the first release of volgraph: it cannot tell whether a program has the old spec" in output
+    assert "b is served" not in output
+    assert_same_files(files_on_bricks(tmp_path, ["new"]), expanded(OLD_FILES))

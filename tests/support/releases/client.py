@@ -1,0 +1,36 @@
+"""A scripted client that runs on every release, so it uses only the API of 0.1.0.
+
+The argument is a Python literal: a sequence of sessions `(spec, offline, calls)`. Each session moves the `offline`
+brick directories aside, opens the volume, makes the calls and closes it. A call is the name of a `VolumeSync` method
+and its arguments. An argument `(pattern, count)` stands for `pattern * count`.
+"""
+
+import ast
+import os
+import sys
+
+import volgraph
+
+CRASH_STATUS = 9
+
+
+class CrashOnRename(volgraph.Translator):
+    """Exit without any cleanup when a rename arrives."""
+
+    async def rename(self, call, old, new):
+        os._exit(CRASH_STATUS)
+
+
+def main():
+    for spec, offline, calls in ast.literal_eval(sys.argv[1]):
+        for directory in offline:
+            os.rename(directory, f"{directory}.offline")
+        with volgraph.open_sync(spec, types={"debug/crash-on-rename": CrashOnRename}) as vol:
+            for method, *arguments in calls:
+                getattr(vol, method)(*(each[0] * each[1] if isinstance(each, tuple) else each for each in arguments))
+        for directory in offline:
+            os.rename(f"{directory}.offline", directory)
+
+
+if __name__ == "__main__":
+    main()
