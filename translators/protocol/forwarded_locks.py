@@ -30,6 +30,8 @@ class ForwardedLock:
     call: Call
     args: tuple[Any, ...]
     count: int = 0
+    in_flight: int = 0
+    """The fcntl requests in `count` that await a reply. They may be granted after an unlock, so they stay counted."""
 
 
 class ForwardedLocks:
@@ -51,14 +53,17 @@ class ForwardedLocks:
         elif change:
             locks = self._by_client.setdefault(call.client, {})
             # counted before the grant: the same unlock withdraws a blocked request
-            locks.setdefault(key, lock).count += 1
-            if procedure.fop == "lk" and args[1] == LockCommand.WAIT:
+            tracked, is_fcntl = locks.setdefault(key, lock), procedure.fop == "lk"
+            tracked.count += 1
+            tracked.in_flight += is_fcntl
+            if is_fcntl and args[1] == LockCommand.WAIT:
                 flock: Flock = args[2]
                 unlock = (args[0], LockCommand.SET, Flock(LockType.UNLOCK, flock.start, flock.length))
                 request = ForwardedLock(procedure, call.with_xdata({WITHDRAW_KEY: 1}), unlock)
                 self._waiting.setdefault(call.client, {})[pending] = request
 
             def settled() -> None:
+                tracked.in_flight -= is_fcntl
                 self._waits_no_more(call.client, pending)
                 try:
                     pending.result()
@@ -75,7 +80,7 @@ class ForwardedLocks:
         lock = locks.get(key)
         if lock is None:
             return
-        lock.count -= count
+        lock.count = max(lock.count - count, lock.in_flight)
         if lock.count <= 0:
             del locks[key]
         if not locks:

@@ -376,3 +376,24 @@ def test_a_server_in_between_withdraws_the_request_of_a_client_that_has_gone(bac
             assert brick_of(world).locks.lk_count(fd.gfid) == 1
 
     in_a_world(test, backend)
+
+
+@pytest.mark.parametrize("holds_another", [False, True])
+def test_a_forwarded_lock_request_survives_a_whole_file_unlock_by_its_owner(backend: str, holds_another: bool) -> None:
+    async def test(world: World) -> None:
+        async with world.connected() as (_, client):
+            fd, served = await made(client), Call(client="served", lk_owner=b"owner")
+            await client.lk(CALL, fd, LockCommand.SET, Flock(LockType.WRITE, 5, 5))
+            if holds_another:
+                await client.lk(served, fd, LockCommand.SET, Flock(LockType.WRITE, 0, 5))
+            blocked = client.lk(served, fd, LockCommand.WAIT, Flock(LockType.WRITE, 5, 5))
+            await client.lk(served, fd, LockCommand.SET, UNLOCK)
+            await client.lk(CALL, fd, LockCommand.SET, UNLOCK)
+            await blocked
+            await anyio.sleep(1)
+            assert [(lock.start, lock.end) for lock in brick_of(world).locks.holders(fd.gfid)] == [(5, 10)]
+            client.disconnect("served")
+            await anyio.sleep(1)
+            assert brick_of(world).locks.lk_count(fd.gfid) == 0
+
+    in_a_world(test, backend)
