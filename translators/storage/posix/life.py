@@ -6,8 +6,8 @@ import errno
 import logging
 import os
 import shlex
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Any, TypeAlias, TypeVar, cast
 
 import anyio
@@ -220,23 +220,28 @@ class PosixLife(PosixSettings):
         if self._absent:
             raise fail(errno.ENOTCONN, f"{self.name}: {self._absent}")
 
-    def on_thread(self, slot: Slot, work: Callable[..., R], *args: object) -> Awaitable[R]:
+    def on_thread(self, slot: Slot, work: Callable[..., R], *args: object, others: Sequence[Slot] = ()) -> Awaitable[R]:
         """Run `work(descriptor, *args)` on the brick's threads, with a duplicate descriptor that is closed afterwards.
 
-        In worker mode the caller is already on the worker thread, so `work` is called directly.
+        The descriptors of `others` are duplicated too, and passed after the first. In worker mode the caller is already
+        on the worker thread, so `work` is called directly.
         """
+        descriptors = [each.fd for each in (slot, *others)]
         if self._on_worker:
-            return ReadyReply(work(slot.fd, *args))
+            return ReadyReply(work(*descriptors, *args))
         disk, worker = self.disk, self._worker
         worker.check_room()
-        own, era = disk.dup(slot.fd), worker.era
+        own, era = [], worker.era
+        with ExitStack() as stack:
+            for descriptor in descriptors:
+                own.append(disk.dup(descriptor))
+                stack.callback(disk.close, own[-1])
+            duplicates = stack.pop_all()
 
         def run() -> R:
-            try:
+            with duplicates:
                 worker.check(era)
-                return work(own, *args)
-            finally:
-                disk.close(own)
+                return work(*own, *args)
 
         return worker.run_anyway(run)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TypeVar
 
@@ -76,28 +76,10 @@ class SpaceFops:
             raise fail(errno.EFBIG, offset_out)
         self.node.brick.reserve.check(call)
         with self._readable(call, fd_in) as source, self._writable(call, fd_out) as target:
-            ranges = (offset_in, offset_out, length)
+            args = (self.node.disk, target, call.attributes, offset_in, offset_out, length)
             if length <= INLINE_MAX and not target.flags & O_SYNC:
-                return self._inline(call, target, _copied, self.node.disk, source.fd, target, call.attributes, *ranges)
-            return self._copy_on_thread(call, source, target, ranges)
-
-    def _copy_on_thread(
-        self, call: Call, source: OpenFile, target: OpenFile, ranges: tuple[int, int, int]
-    ) -> Awaitable[Copied]:
-        disk = self.node.disk
-        own = disk.dup(source.fd)
-
-        def copy(descriptor: int) -> Copied:
-            try:
-                return _copied(descriptor, disk, own, target, call.attributes, *ranges)
-            finally:
-                disk.close(own)
-
-        try:
-            return self._on_thread(call, target, copy)
-        except OSError:
-            disk.close(own)
-            raise
+                return self._inline(call, target, _copied, source.fd, *args)
+            return self._on_thread(call, target, _copied, *args, others=(source,))
 
     def _in_range(
         self, call: Call, fd: Fd, offset: int, length: int, change: Callable[..., object], *args: object
@@ -119,11 +101,13 @@ class SpaceFops:
         with self.node.brick.stamps.writing(call, slot.gfid, slot.fd):
             return ReadyReply(change(slot.fd, *args))
 
-    def _on_thread(self, call: Call, slot: OpenFile, change: Callable[..., R], *args: object) -> Awaitable[R]:
+    def _on_thread(
+        self, call: Call, slot: OpenFile, change: Callable[..., R], *args: object, others: Sequence[OpenFile] = ()
+    ) -> Awaitable[R]:
         """Run `change(descriptor, ...)` on a thread, and stamp the file before the caller gets the reply."""
         node, disk = self.node, self.node.disk
         if node.works_apart:
-            return self._inline(call, slot, change, *args)
+            return self._inline(call, slot, change, *(other.fd for other in others), *args)
         descriptor = disk.dup(slot.fd)  # the slot may be closed before the change ends
         stamp = node.brick.stamps.writing_in_background(call, slot.gfid, descriptor)
 
@@ -134,7 +118,7 @@ class SpaceFops:
 
         answer: Awaitable[R] | None = None
         try:
-            answer = node.on_thread(slot, change, *args)
+            answer = node.on_thread(slot, change, *args, others=others)
             return answer
         finally:
             if isinstance(answer, ReplyFuture):
@@ -202,7 +186,7 @@ def _zero(descriptor: int, disk: Disk, offset: int, length: int) -> None:
 
 
 def _copied(
-    descriptor: int, disk: Disk, source: int, slot: OpenFile, attributes: bool, start: int, goal: int, length: int
+    descriptor: int, source: int, disk: Disk, slot: OpenFile, attributes: bool, start: int, goal: int, length: int
 ) -> Copied:
     pre = disk.fstat(descriptor) if attributes else None
     try:

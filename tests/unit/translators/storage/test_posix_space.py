@@ -361,3 +361,46 @@ async def test_a_reserve_of_nothing_asks_nothing(tmp_path: Path, mode: str, noth
     async with running(tmp_path, mode, seams, reserve=nothing) as hand:
         await hand.file(b"f", b"data")
         assert disk.asked == 0
+
+
+# --- the descriptors of a long copy -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("io_mode", ["inline", "worker"])
+async def test_a_long_copy_that_fails_closes_no_descriptor_twice(tmp_path: Path, mode: str, io_mode: str) -> None:
+    closed_twice: list[int] = []
+
+    class Full(Disk):
+        def copy_file_range(self, *args: Any) -> int:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+        def close(self, fd: int) -> None:
+            try:
+                os.close(fd)
+            except OSError:
+                closed_twice.append(fd)
+
+    async with running(tmp_path, mode, seams_with(Full()), io_mode=io_mode) as hand:
+        assert await hand.brick.graph.up(30)
+        source, target = await hand.file(b"source", b"S"), await hand.file(b"target")
+        with fails(errno.ENOSPC):
+            await hand.brick.copy_file_range(Call(), Fd(source), 0, Fd(target), 0, 2 * MIB)
+    assert closed_twice == []
+
+
+async def test_a_long_copy_that_is_abandoned_in_the_queue_leaks_no_descriptor(tmp_path: Path, mode: str) -> None:
+    pool = SlowPool()
+    async with running(tmp_path, mode, Seams(blocking=pool)) as hand:
+        source, target = await hand.file(b"source", b"S"), await hand.file(b"target")
+        one, two = await hand.opened(source), await hand.opened(target)
+        descriptors = len(os.listdir("/proc/self/fd"))
+        answer = hand.brick.copy_file_range(Call(), one, 0, two, 0, 2 * MIB)
+        hand.brick._worker.give_up("the disk hangs")
+        coming, call, args = pool.kept.pop()
+        pool.go_on()
+        with pytest.raises(OSError, match="went down") as caught:
+            call(*args)
+        coming.reject(caught.value)
+        with fails(errno.ENOTCONN):
+            await answer
+        assert len(os.listdir("/proc/self/fd")) == descriptors
