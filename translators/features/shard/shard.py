@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import logging
 import os
 import stat
 import zlib
@@ -81,9 +82,14 @@ from .sizes import (
 
 R = TypeVar("R")
 
+log = logging.getLogger("volgraph.shard")
+
 WRITING = os.O_WRONLY | os.O_RDWR
 KEEP_SIZE = 1
 """FALLOC_FL_KEEP_SIZE, a flag of fallocate."""
+NO_FILE = GONE | {errno.ENOTDIR, errno.ENAMETOOLONG, errno.EINVAL, errno.ENODATA}
+"""Lookup errors which show that no sharded file has the name. ENODATA is for an object without a gfid."""
+
 LOCK_DOMAIN = "features/shard"
 UNIT = 512
 """The unit of a file's allocated space, in bytes."""
@@ -389,12 +395,17 @@ class Shard(Translator):
     async def _in_blocks(self, call: Call, loc: Loc) -> Iatt | None:
         """Return the attributes of the file at `loc` if it may have more than one block, else None.
 
-        Lookup errors are ignored and left for the caller's own fop to report.
+        `NO_FILE` errors are left for the caller's own fop to report. EIO is only logged, because a damaged or lost file
+        must remain removable. Other errors propagate: removing the file without its attributes would orphan its blocks.
         """
         try:
             reply = await self.child.lookup(asking(by_itself(call)), Loc(parent=loc.parent, name=loc.name))
             iatt = self._found(call, reply).iatt
-        except OSError:
+        except OSError as error:
+            if error.errno == errno.EIO:
+                log.warning("%s: removing %r may leave its blocks behind: %s", self.name, os.fsdecode(loc.name), error)
+            elif error.errno not in NO_FILE:
+                raise
             return None
         file = self._files[iatt.gfid]
         is_cut = iatt.is_file and file.block_size and (file.extent > file.block_size or file.fds or file.under_way)

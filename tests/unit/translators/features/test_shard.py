@@ -33,7 +33,7 @@ from volgraph.graph import (
 from volgraph.graph.at_once import MESSAGE_BYTES, bytes_at_once
 from volgraph.graph.whole_listing import entries_of
 from volgraph.testing import run
-from volgraph.translators import Afr, DelayGen, Distribute, Memory, Posix, Shard
+from volgraph.translators import Afr, DelayGen, Distribute, Memory, Posix, Shard, Unify
 from volgraph.translators.features.shard.blocks import DIRECTORY, REMOVED
 from volgraph.translators.features.shard.removal import FIRST_SECONDS
 from volgraph.translators.features.shard.sizes import BLOCK_SIZE_KEY, SIZE_KEY, Size, xattrs_of
@@ -615,3 +615,38 @@ def test_a_file_that_is_removed_after_a_refused_write_leaves_no_block() -> None:
         await volume.unlink("/a")
 
     assert blocks_left(work) == []
+
+
+@pytest.mark.parametrize("code", [errno.ENOTCONN, errno.EMFILE])
+@pytest.mark.parametrize("fop", ["unlink", "rename"])
+async def test_a_failed_lookup_does_not_orphan_the_blocks(fop: str, code: int) -> None:
+    brick, loc = Memory("brick"), Loc(parent=ROOT_GFID, name=b"f")
+    top = shard(brick)
+
+    def failing(call: Call, loc: Loc) -> None:
+        del brick.__dict__["lookup"]
+        raise OSError(code, os.strerror(code))
+
+    async with volgraph.open(top) as volume:
+        await volume.write_bytes("/f", b"x" * 3 * BLOCK)
+        await volume.write_bytes("/new", b"y")
+        brick.__dict__["lookup"] = failing
+        with pytest.raises(OSError) as caught:
+            await (
+                top.unlink(Call(), loc)
+                if fop == "unlink"
+                else top.rename(Call(), Loc(parent=ROOT_GFID, name=b"new"), loc)
+            )
+        assert caught.value.errno == code
+        assert await volume.read_bytes("/f") == b"x" * 3 * BLOCK
+
+
+async def test_a_lost_file_is_removed_with_a_warning_about_its_blocks(caplog: pytest.LogCaptureFixture) -> None:
+    brick, loc = Memory("brick"), Loc(parent=ROOT_GFID, name=b"f")
+    top = shard(Unify("pool", [brick], namespace=Memory("names")))
+    async with volgraph.open(top) as volume:
+        await volume.write_bytes("/f", b"x" * 3 * BLOCK)
+        await brick.unlink(Call(), loc)
+        await top.unlink(Call(), loc)
+        assert await volume.listdir("/") == []
+    assert "removing 'f' may leave its blocks behind" in caplog.text
