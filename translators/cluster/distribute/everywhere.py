@@ -21,7 +21,7 @@ from volgraph.graph import (
 )
 
 from .children import MDS_KEY, Children, asking
-from .copies import ABSENT, joined
+from .copies import ABSENT, joined, rights
 from .directories import child_that_counts
 from .mending import count_missed
 
@@ -29,11 +29,16 @@ Change = Callable[[Translator, Call], Awaitable[Acknowledged]]
 
 
 async def stat(children: Children, call: Call, directory: Gfid) -> Attributes:
+    """Return the merged attributes. As in a lookup, mode and owner are those of the MDS child if it is online."""
     outcomes = await fan_out(children.some_up(), Translator.stat, call, Loc(directory))
-    replies = [outcome.value for outcome in outcomes if outcome.value is not None]
+    replies = {outcome.child: outcome.value for outcome in outcomes if outcome.value is not None}
     if not replies:
         raise _first_error(outcomes)
-    return Attributes(joined(replies[0].iatt, [reply.iatt for reply in replies]), replies[0].xdata)
+    first, copies = next(iter(replies.values())), [reply.iatt for reply in replies.values()]
+    if len(set(map(rights, copies))) > 1:
+        with suppress(OSError):
+            first = replies.get(await child_that_counts(children, directory), first)
+    return Attributes(joined(first.iatt, copies), first.xdata)
 
 
 async def setattr(children: Children, call: Call, directory: Gfid, new: NewAttributes) -> Changed:

@@ -263,3 +263,13 @@ async def test_with_all_children_away_each_fop_is_enotconn(is_known: bool) -> No
         ]
         for fop, *arguments in fops:
             assert await error_of(getattr(top, fop)(call, *arguments)) == errno.ENOTCONN, fop
+
+
+async def test_stat_of_a_directory_ignores_the_mode_on_a_child_that_missed_a_chmod() -> None:
+    async with distributed() as bench:
+        name = next(await bench.names_for(1))
+        gfid = await bench.mkdir(name, 0o755)
+        bench.gates[0].turn(False)
+        await bench.chmod(name, 0o700)
+        bench.gates[0].turn(True)
+        assert (await bench.top.stat(bench.call, Loc(gfid))).iatt.mode & 0o777 == 0o700
