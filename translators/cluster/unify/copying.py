@@ -83,7 +83,11 @@ class Copy:
             await target.mknod(making, place, stat.S_IFMT(iatt.mode) | 0o600, iatt.rdev, 0)
         if iatt.is_file:
             await source.open(call, Loc(gfid), os.O_RDONLY, fd)
-            await target.open(call, Loc(copy.made.gfid), os.O_RDWR, copy.made)
+            try:
+                await target.open(call, Loc(copy.made.gfid), os.O_RDWR, copy.made)
+            except BaseException:
+                copy.close()
+                raise
         return copy
 
     def close(self) -> None:

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.cluster.unify_bench import Bench, Disks, Plan, breaches, clients, error_of, unified
 from volgraph.graph import Fd, Flock, Loc, LockCommand, LockType, NewAttributes
+from volgraph.translators.cluster.unify.copying import Copy
 from volgraph.translators.cluster.unify.moved import Left
 from volgraph.translators.features.shard.sizes import SIZE_KEY
 from volgraph.translators.storage.memory import Memory, MemoryStore
@@ -279,3 +280,16 @@ async def test_balance_sends_files_to_the_disks_of_their_pattern() -> None:
         assert {name: bench.holders(name) for name in await bench.tree()} == {
             name: [1 if name.endswith("jpg") else 0] for name in await bench.tree()
         }
+
+
+async def test_a_copy_that_cannot_open_its_target_releases_the_source() -> None:
+    def refuse(*args: object) -> None:
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    async with unified() as bench:
+        await bench.write("f", b"data")
+        assert bench.holders("f") == [0]
+        gfid = (await bench.find("f")).gfid
+        bench.gates[1].__dict__["open"] = refuse
+        assert await error_of(Copy.begin(bench.top.members, gfid, *bench.gates)) == errno.EMFILE
+        assert dict(bench.disks.children[0].walk())["/f"].open_fds == 0
