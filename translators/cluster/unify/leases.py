@@ -14,6 +14,7 @@ to the data, and cannot write to an old location.
 from __future__ import annotations
 
 import errno
+import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
@@ -37,23 +38,28 @@ from volgraph.graph.tasks import discard
 
 R = TypeVar("R")
 
+log = logging.getLogger("volgraph.unify")
+
 ASK_AGAIN_SECONDS = 1.0
 """Minimum interval between attempts to take a lease that a migration holds."""
 
 
-GIVE_BACK_SECONDS = (0.0, 1.0, 5.0)
-"""The delays after successive failed attempts to unlock."""
+GIVE_BACK_SECONDS = (0.0, 1.0)
+"""The delays between successive attempts to unlock."""
 
 
 async def surely_unlock(node: Translator, unlock: Callable[[], Awaitable[Any]]) -> None:
     """Release a lock, and retry on failure. A leaked lock would block other clients forever."""
-    for pause in GIVE_BACK_SECONDS:
+    for pause in (*GIVE_BACK_SECONDS, None):
         try:
             await unlock()
         except OSError as error:
             if error.errno in (errno.ENOTCONN, errno.EINVAL):  # the child is gone, and so is the lock
                 return
-            await node.seams.clock.sleep(pause)
+            if pause is None:
+                log.warning("%s: cannot release a lock, which may block other clients: %s", node.name, error)
+            else:
+                await node.seams.clock.sleep(pause)
         else:
             return
 

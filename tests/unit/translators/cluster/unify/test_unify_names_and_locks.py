@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import errno
+from types import SimpleNamespace
 
 import pytest
 
 from tests.support.cluster.unify_bench import breaches, unified
 from volgraph.graph import ROOT_LOC, EntryLockCommand, Fd, Flock, Loc, LockCommand, LockType
+from volgraph.translators.cluster.unify.leases import surely_unlock
 
 pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 
@@ -147,3 +149,18 @@ async def test_the_lock_on_a_name_shows_in_a_lookup_of_a_file() -> None:
         asking = bench.call.with_xdata({"glusterfs.parent-entrylk": 0})
         reply = await bench.top.lookup(asking, await bench.loc("f"))
         assert reply.xdata == {"glusterfs.parent-entrylk": 1}
+
+
+async def test_an_unlock_that_keeps_failing_is_logged_without_a_final_delay(caplog: pytest.LogCaptureFixture) -> None:
+    steps: list[object] = []
+
+    async def sleep(seconds: float) -> None:
+        steps.append(seconds)
+
+    async def unlock() -> None:
+        steps.append("unlock")
+        raise OSError(errno.EIO, "injected")
+
+    await surely_unlock(SimpleNamespace(name="pool", seams=SimpleNamespace(clock=SimpleNamespace(sleep=sleep))), unlock)
+    assert steps == ["unlock", 0.0, "unlock", 1.0, "unlock"]
+    assert "pool: cannot release a lock" in caplog.text
