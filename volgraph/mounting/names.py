@@ -115,7 +115,11 @@ class Names:
         made_node = self.session.nodes.found(iatt, node, name)
         if iatt.gfid == call.asked("gfid-req"):  # new file: the kernel queries capabilities before the first write
             made_node.no_capability_until = self.session.cached_until
-        opened = await self.memory.opened(caller, made_node, fd)
+        try:
+            opened = await self.memory.opened(caller, made_node, fd)
+        except BaseException:
+            self.session.nodes.forgotten(made_node.number, 1)  # the kernel gets no entry, so it sends no FORGET
+            raise
         return self.session.entry(iatt, made_node) + opened
 
     async def readlink(self, caller: Caller, node: Node, body: bytes) -> bytes:

@@ -75,3 +75,12 @@ async def test_other_files_are_open_on_all_mounts(mounts: tuple[FakeKernel, Fake
     one, two = mounts
     await one.made("q.db")
     assert not (await opened(two, "q.db", os.O_RDWR))[2] & kernel.DIRECT_IO
+
+
+@pytest.mark.anyio
+async def test_a_refused_create_leaves_no_node(mounts: tuple[FakeKernel, FakeKernel]) -> None:
+    one, two = mounts
+    await one.made("q.db-shm")
+    with pytest.raises(Refused, match="EBUSY"):
+        await two.made("q.db-shm")
+    assert two.device.session.nodes.numbers == [kernel.ROOT]
