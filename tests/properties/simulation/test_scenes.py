@@ -422,3 +422,8 @@ def test_a_wrong_replay_is_shown_at_the_hunt_and_not_inside_of_it(monkeypatch):
         hunt(store=Kept)
 
     assert [entry.path for entry in caught.traceback.filter(caught)] == [Path(__file__)]
+
+
+def test_two_disk_names_in_one_word_are_not_a_disk():
+    with pytest.raises(ValueError, match="there is no 'ab'"):
+        read("0 ab power", copies=2)

@@ -82,7 +82,7 @@ def _wrong(words: list[str], disks: str) -> Iterator[str]:
             yield "name one key, in letters and digits, such as x"
         if does == "dies" and what:
             yield f"{does!r} is the last word"
-    elif who in disks:
+    elif who in list(disks):
         if does not in OF_DISKS:
             yield f"a disk does {_either(OF_DISKS)}, not {does!r}"
         if what:
