@@ -427,3 +427,12 @@ def test_a_wrong_replay_is_shown_at_the_hunt_and_not_inside_of_it(monkeypatch):
 def test_two_disk_names_in_one_word_are_not_a_disk():
     with pytest.raises(ValueError, match="there is no 'ab'"):
         read("0 ab power", copies=2)
+
+
+def test_a_store_may_create_directories():
+    class Nested(Kept):
+        async def put(self, key, value):
+            await self.disk.mkdir("logs")
+            await super().put(key, value)
+
+    assert play("0 one put x", store=Nested, copies=1).played.disks == {"a": "logs/, x=x1"}

@@ -223,10 +223,17 @@ class Stage(Cluster):
         async with self.graph("looks", to_brick(name)) as graph:
             await graph.up(CONNECT_SECONDS)
             volume = Volume(graph, umask=0o022)
-            found = {each: await Files([volume]).get(each) for each in sorted(await volume.listdir("/"))}
-        shown = {key: "".join(filter(str.isprintable, _text(value) or "")) or "empty" for key, value in found.items()}
-        text = ", ".join(f"{key}={value}" for key, value in shown.items()) or "nothing"
+            shown = [await _summary(volume, each) for each in sorted(await volume.listdir("/"))]
+        text = ", ".join(shown) or "nothing"
         return text if len(text) <= LOOK_MAX else f"{text[: LOOK_MAX - 3]}..."
+
+
+async def _summary(volume: Volume, name: str) -> str:
+    """Return `name=value` for a file and `name/` for a directory."""
+    if await volume.isdir(name):
+        return f"{name}/"
+    value = "".join(filter(str.isprintable, _text(await Files([volume]).get(name)) or ""))
+    return f"{name}={value or 'empty'}"
 
 
 def _with_values(scene: Sequence[Line]) -> list[tuple[Line, str | None]]:
