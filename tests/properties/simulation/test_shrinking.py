@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.kit.stale_cache import Remembers
 from volgraph.testing import History, simulate
+from volgraph.testing.playing.cluster import Cluster
 from volgraph.testing.playing.shrinking import assert_or_shrink, broken, code, shrink
 from volgraph.testing.playing.tree import afr, brick, node, unify
 from volgraph.testing.playing.workload import Do, Fault, Go, Step, draw_faults, draw_workload
@@ -105,3 +106,17 @@ def test_unless_told_otherwise_an_invariant_is_broken_that_was_broken_before() -
     whole = split_by_a_partition(reads=1)
 
     assert broken(whole) & broken(shrink(whole, runs_max=10))
+
+
+def test_a_plan_is_shrunk_and_printed_with_its_cluster_type() -> None:
+    started: list[Cluster] = []
+
+    class Custom(Cluster):
+        async def start(self) -> None:
+            started.append(self)
+            await super().start()
+
+    small = shrink(simulate(MIRROR, [[CREATE]], cluster_type=Custom), lambda tried: True, runs_max=1)
+
+    assert len(started) == 2
+    assert "cluster_type=Custom," in code(small)

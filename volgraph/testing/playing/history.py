@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise
 from types import MappingProxyType
+from typing import TYPE_CHECKING
 
 import attrs
 
@@ -24,6 +25,9 @@ from .linearizable import Operation
 from .losses import Losses, undone_at
 from .tree import AFR, BRICK, UNIFY, Tree
 from .workload import Do, Fault, Go, Workload
+
+if TYPE_CHECKING:
+    from .cluster import Cluster
 
 SECONDS_MAX = 300.0
 """The time limit for an operation under any faults. The connect, ping and lock timeouts add up to less."""
@@ -104,6 +108,8 @@ class History:
     trace: str = ""
     steps: int = 0
     seconds: float = 0.0
+    cluster_type: type[Cluster] | None = attrs.field(default=None, kw_only=True)
+    """The class that ran the plan. None means `Cluster`."""
     _losses: Losses | None = None
 
     @property

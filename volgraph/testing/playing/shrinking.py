@@ -13,6 +13,7 @@ from typing import TypeAlias, TypeVar
 
 import attrs
 
+from .cluster import Cluster
 from .history import History, assert_invariants, violations
 from .losses import same
 from .simulate import simulate
@@ -84,8 +85,9 @@ class _Search:
         if not self.runs_left:
             return False
         self.runs_left -= 1
+        best = self.best
         try:
-            tried = simulate(self.best.tree, workload, faults, self.best.seed, self.best.backend)
+            tried = simulate(best.tree, workload, faults, best.seed, best.backend, best.cluster_type or Cluster)
         except Exception:  # this smaller plan fails in a different way
             return False
         if not self.fails(tried):
@@ -153,7 +155,10 @@ def code(history: History) -> str:
     for steps in history.workload:
         lines += ["        [", *(f"            {_step_code(step)}," for step in steps), "        ],"]
     lines += ["    ],", "    [", *(f"        {_fault_code(fault)}," for fault in history.faults), "    ],"]
-    return "\n".join([*lines, f"    seed={history.seed},", f"    backend={history.backend!r},", ")"])
+    lines += [f"    seed={history.seed},", f"    backend={history.backend!r},"]
+    if history.cluster_type is not None and history.cluster_type is not Cluster:
+        lines.append(f"    cluster_type={history.cluster_type.__name__},")
+    return "\n".join([*lines, ")"])
 
 
 def tree_code(tree: Tree) -> str:

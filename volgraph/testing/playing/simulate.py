@@ -50,7 +50,7 @@ def simulate(
 
     An exception that propagates (`SimDeadlock`, `SimLivelock` or a bug) carries the plan as a note.
     """
-    history = History(seed, backend, tree, workload, faults)
+    history = History(seed, backend, tree, workload, faults, cluster_type=cluster_type)
 
     async def main() -> None:
         async with anyio.create_task_group() as tasks:
