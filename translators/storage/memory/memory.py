@@ -15,7 +15,7 @@ from .node import MemoryNode
 
 @attrs.define(eq=False)
 class Memory(MemoryNode):
-    """A brick in memory, with the semantics of storage/posix: for tests, simulation and scratch volumes.
+    """A brick in memory, modelled on storage/posix: for tests, simulation and scratch volumes.
 
         volume scratch
           type storage/memory
@@ -24,6 +24,9 @@ class Memory(MemoryNode):
 
     Every fop is answered at once, except for a lock that has to wait. As in storage/posix, locks and the heal index
     are part of the brick. Callers other than root may do what mode, owner and access control list allow.
+
+    Unlike storage/posix, `rmdir` ignores `xflags` and never removes a tree, and `O_TRUNC` has no effect together with
+    `O_RDONLY`.
 
     The brick keeps two images: the present one, and the one that survives a loss of power. fsync copies the contents,
     size and xattrs of a file into the second, fsyncdir the names of a directory. `crash("synced")` goes back to the
