@@ -1,1 +1,1 @@
-"""How copies that differ are made equal again."""
+"""Self-heal: finding replicas that differ and bringing them back in sync."""

@@ -1,8 +1,8 @@
-"""A file or directory that was moved away on one copy, where something else has taken its name: it was archived.
+"""Protection of archives: objects that were renamed on one replica and replaced at their old name.
 
-Meanwhile another copy was used alone, and still had it at the old name. What a program changed there meant that name.
-The changes follow the object all the same. So they must destroy nothing in it: what they overwrite or replace is kept
-beside, and what they remove stays.
+Meanwhile another replica was used alone and still had the object at the old name. Changes made there were meant for
+that name, but a heal applies them to the renamed object. They must not destroy anything in it: what they overwrite or
+replace is saved as a conflict copy, and what they remove is kept.
 """
 
 from __future__ import annotations
@@ -26,8 +26,10 @@ from .renamed_files import was_used_alone
 
 
 async def spare_archive(healing: Healing, child: int, old: Iatt, others: Collection[int]) -> None:
-    """The `others` have another object at the name where this child has the `old` one. They may have moved that
-    away."""
+    """Protect the tree `old`, which `child` has at a name where the `others` have a different object.
+
+    The others may have renamed `old` rather than removed it.
+    """
     todo = [old] if await was_used_alone(healing, child) else []
     while todo:
         iatt = todo.pop()
@@ -40,7 +42,10 @@ async def spare_archive(healing: Healing, child: int, old: Iatt, others: Collect
 
 
 async def spare_if_archived(healing: Healing) -> bool:
-    """The same for a directory that is healed before the one from which it was moved. True: its record has changed."""
+    """Protect an archived directory that is healed before the directory it was moved out of.
+
+    Return whether its change journal was modified.
+    """
     changed = False
     for child, copy in sorted(healing.copies.items()):
         for other in healing.members:
@@ -51,7 +56,7 @@ async def spare_if_archived(healing: Healing) -> bool:
 
 
 async def _archived(healing: Healing, other: int, child: int) -> Gfid | None:
-    """The directory on the child's way to this one, in whose place the other copy has put something else."""
+    """Return the directory on the path to this one on `child` that was replaced on `other`, or None."""
     call, parent = healing.call, ROOT_GFID
     with suppress(OSError):
         for name in filter(None, (await _path_on(healing, child, healing.gfid)).split(b"/")):
@@ -73,9 +78,11 @@ async def _spare_bytes(healing: Healing, child: int, gfid: Gfid, others: Collect
 
 
 async def _spare_names(healing: Healing, child: int, directory: Gfid, other: int, archive: Gfid) -> bool:
-    """Take out of the child's record which files it has removed in or below a directory, if the other copy has that
-    directory in its archive. The files there then count as a person's. Removed directories stay on record, or they
-    would be joined with their successors. True: the record has changed."""
+    """Drop the removals of files from the change journal of `directory` on `child`, if `other` has it inside `archive`.
+
+    This includes removals further down. The files on `other` then count as created out of band. Removed directories
+    stay journaled, or they would be merged with their replacements. Return whether the journal was modified.
+    """
     afr, call, key = healing.afr, healing.call, healing.afr.copies.keys.pending[other]
     entries = [each for each in await read_record(healing.child(child), call, directory) if each.copy == copy_tag(key)]
     if not any(each.name for each in entries) or afr.below_a_unify:
@@ -85,7 +92,7 @@ async def _spare_names(healing: Healing, child: int, directory: Gfid, other: int
         return False
     moved = f"{healing.name(other)} has moved it to {path.decode(errors='replace')}"
     told = f"{moved}, so that is where the changes are that {healing.name(child)} has made in it"
-    healing.remark(await _path_on(healing, child, directory), told)  # new names are joined with those of the archive
+    healing.remark(await _path_on(healing, child, directory), told)  # new entries are merged into the archive
     stood = [each.stood for each in entries if each.name and each.stood.gfid != NULL_GFID]
     gone = [each for each in stood if not await healing.has(child, each.gfid)]
     for each in gone:
@@ -101,7 +108,7 @@ async def _spare_names(healing: Healing, child: int, directory: Gfid, other: int
 
 
 async def _path_on(healing: Healing, child: int, directory: Gfid) -> bytes:
-    """Empty if the child does not tell."""
+    """Return the path of a directory on one replica, or `b""` if the replica does not report it."""
     with suppress(OSError):
         return bytes((await healing.child(child).getxattr(healing.call, Loc(directory), PATH_KEY)).values[PATH_KEY])
     return b""

@@ -1,4 +1,4 @@
-"""How far the present heal has come."""
+"""Progress reporting for the running heal."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from volgraph.graph.seams import Clock
 from .pace import Pace
 
 SECONDS_MIN = 2.0
-"""How long a heal must have worked before its speed tells when it ends."""
+"""Minimum running time before the remaining time is estimated."""
 
 
 @define(eq=False)
 class AtWork:
-    """Counts objects. More may be found on the way."""
+    """Progress of a heal, counted in objects. The total may grow as more are found."""
 
     _clock: Clock
     pace: Pace
     done: int = 0
     waiting: Sized = ()
-    """Those that wait for their turn."""
+    """The objects that are still queued."""
     _parts: dict[Gfid, float] = field(init=False, factory=dict)
-    """For each long file that is being healed: how much of it is done, between 0 and 1."""
+    """Completed fraction, from 0 to 1, of each large file that is being healed."""
     _most: int = field(init=False, default=0)
     _began: float = field(init=False)
 
@@ -46,16 +46,16 @@ class AtWork:
 
     @property
     def total(self) -> int:
-        """An object that is being healed neither waits nor is done. So the largest number so far counts."""
+        """The largest total seen so far, since an object that is being healed is neither queued nor done."""
         return max(self._most, self.done + len(self.waiting) + len(self._parts))
 
     @property
     def begun(self) -> float:
-        """What is done of the long files: 0.5 is half a file."""
+        """The sum of the completed fractions of large files; 0.5 is half a file."""
         return sum(self._parts.values())
 
     @property
     def seconds_left(self) -> float | None:
-        """If the heal goes on at the same speed. None: it is too early to say."""
+        """The remaining time at the present speed, or None if it is too early to estimate."""
         took, done = self._clock.monotonic() - self._began, self.done + self.begun
         return took * (self.total - done) / done if took >= SECONDS_MIN and done else None

@@ -1,20 +1,19 @@
-"""Healing from above what is in split-brain in an afr below.
+"""Nested split-brain: healing a split-brain in an inner afr from the afr above it.
 
-The copies below one child, the *torn* child, blame each other, and another child has missed nothing. Then all copies
-below the torn child will be overwritten, so it does not matter which of them counts until then. The steps, in their
-order:
+The replicas below one child, the *torn* child, blame each other, while another child has missed nothing. All replicas
+below the torn child will be overwritten, so it does not matter which of them wins in the meantime. The steps are:
 
-1. The good child blames the torn child as a whole, on record.
-2. One copy of the torn child is taken for good, and its siblings are healed from it.
-3. The torn child is now like any child that missed something, and is healed as such.
+1. The good child blames the torn child as a whole.
+2. One replica of the torn child is declared good, and its siblings are healed from it.
+3. The torn child is healed like any other stale child.
 
-If the healer is killed between two steps, the torn child is known to be bad.
+If the healer is killed between two steps, the torn child is known to be stale.
 
 Nothing is done in three cases:
 
-- A copy below the torn child blames the other child, too. Then no child is known to be right.
-- A copy below the torn child is away. It may blame the other child.
-- The split-brain is about the names of a directory. A name that only one copy has may be the last one of a file that no
+- A replica below the torn child also blames the other child. Then no child is known to be good.
+- A replica below the torn child is offline. It may blame the other child.
+- The split-brain concerns directory entries. An entry that only one replica has may be the last link to a file that no
   other child has.
 """
 
@@ -35,17 +34,17 @@ from .healing import Healing
 from .notes import keep_keys_from_above
 
 HEALED_FROM_ABOVE = (Kind.METADATA, Kind.DATA)
-"""In this order: a file whose attributes are in split-brain cannot be written."""
+"""Metadata comes first, because a file in metadata split-brain cannot be written."""
 
 
 @define
 class Torn:
-    """The children below which copies are in split-brain."""
+    """The children that have a split-brain below them."""
 
     nodes: dict[Kind, dict[int, list[ReplicaSet]]] = field(factory=lambda: defaultdict(dict))
-    """By kind of change and by child: the afrs whose copies are in split-brain."""
+    """The inner afrs that are in split-brain, by kind of change and by child."""
     records: list[Record] = field(factory=list)
-    """What the copies below these children say of all children."""
+    """The outer afr's changelog counters, as stored on each replica below these children."""
 
     @property
     def children(self) -> set[int]:
@@ -53,7 +52,7 @@ class Torn:
 
 
 async def overrule(healing: Healing) -> None:
-    """Heal what is in split-brain below one child from a child that has missed nothing."""
+    """Heal a split-brain below one child, provided that another child has missed nothing."""
     if not healing.afr.afrs_below:
         return
     torn, good = await _find_torn(healing)
@@ -69,19 +68,19 @@ async def overrule(healing: Healing) -> None:
 
 
 def _afrs_by_child(afr: ReplicaSet) -> list[tuple[int, ReplicaSet]]:
-    """All afrs below each child, with the index of that child; the lowest first."""
+    """Return every afr below each child, lowest first, paired with the index of that child."""
     nodes = [(child, node) for child, top in enumerate(afr.children) for node in own_nodes(top)]
     return [(child, node) for child, node in nodes if isinstance(node, ReplicaSet)]
 
 
 async def _find_torn(healing: Healing) -> tuple[Torn, frozenset[int]]:
-    """What is in split-brain below, and the children that are right, as no copy blames them."""
+    """Return the nested split-brains, and the children that no replica blames."""
     afr, torn = healing.afr, Torn()
     if len(healing.copies) < len(afr.children) or conflict([copy.iatt for copy in healing.copies.values()]):
         return torn, frozenset()
     kinds = contents_of(next(iter(healing.copies.values())).iatt)
     records: dict[int, list[Record]] = defaultdict(list)
-    unsure: set[int] = set()  # a copy below has not answered, or lacks what others have
+    unsure: set[int] = set()  # a replica below did not reply, or lacks the object
     for child, node in _afrs_by_child(afr):
         outcomes = await look(node, healing.call, healing.loc, afr.copies.keys.asked)
         copies = copies_of(node.copies.keys, outcomes)
@@ -97,12 +96,12 @@ async def _find_torn(healing: Healing) -> tuple[Torn, frozenset[int]]:
     good = _right(healing, torn, kinds)
     for nodes in torn.nodes.values():
         for child in unsure & nodes.keys():
-            del nodes[child]  # the child may turn out to be right
+            del nodes[child]  # the child may turn out to be the good one
     return torn, good
 
 
 def _right(healing: Healing, torn: Torn, kinds: Sequence[Kind]) -> frozenset[int]:
-    """The children that no copy blames, neither here nor below a torn child."""
+    """Return the children that are blamed neither at this level nor by a replica below a torn child."""
     afr = healing.afr
     good = frozenset(healing.copies) - torn.children
     for kind in kinds:
@@ -111,8 +110,7 @@ def _right(healing: Healing, torn: Torn, kinds: Sequence[Kind]) -> frozenset[int
 
 
 async def _take_one_copy(node: ReplicaSet, gfid: Gfid, kind: Kind) -> None:
-    """End the split-brain in an afr below: take its first copy above suspicion for good, and heal the others from
-    it."""
+    """Resolve an inner afr's split-brain in favor of its first replica, preferring one that is not unclean."""
     healing = Healing(node, gfid, node.copies.own_call())
     await healing.inspect()
     async with healing.holding(kind):

@@ -1,4 +1,4 @@
-"""Comparing the copies of one object: the bytes of a file, and what else has to be alike."""
+"""Comparison of the copies of one object: file contents, symlink targets, device numbers and xattrs."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ PATH_MAX = 65536
 
 @frozen
 class Compared:
-    """What the copies of a file hold."""
+    """The result of comparing the contents of a file across replicas."""
 
     groups: Sequence[frozenset[int]]
-    """Equal copies are in one group. The group of the first child comes first."""
+    """Groups of identical copies, ordered by their lowest child index."""
     whole: frozenset[int]
-    """The copies that have all bytes that any copy has. Empty if each copy has bytes that another one lacks."""
+    """The copies of which every other copy is a prefix. Empty if the contents diverge."""
 
     @property
     def alike(self) -> bool:
@@ -39,17 +39,19 @@ class Compared:
 
     @property
     def alone(self) -> frozenset[int]:
-        """The one copy that differs from all others, while these are alike. Empty if there is no such copy."""
+        """The single copy that differs while all others are identical. Empty if there is none."""
         odd = [group for group in self.groups if len(group) == 1]
         return odd[0] if len(self.groups) == 2 and len(odd) == 1 else frozenset()
 
 
 async def compare_bytes(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt]) -> Compared:
-    """Compare the files that these children hold; their gfids may differ. A file that another one begins with counts as
-    unfinished: it has no bytes of its own."""
+    """Compare the contents of the given file of each replica. The gfids may differ.
+
+    A file that is a prefix of another counts as unfinished: it has no data of its own.
+    """
     groups = [frozenset(files)] if files else []
     for offset in range(0, min((iatt.size for iatt in files.values()), default=0), BLOCK_BYTES):
-        await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+        await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
         length = min(BLOCK_BYTES, min(iatt.size for iatt in files.values()) - offset)
         groups = [part for group in groups for part in await in_groups(afr, call, files, group, offset, length)]
         if len(groups) == len(files):
@@ -65,7 +67,7 @@ async def compare_bytes(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt]) 
 async def in_groups(
     afr: ReplicaSet, call: Call, files: Mapping[int, Iatt], group: frozenset[int], offset: int, length: int
 ) -> Sequence[frozenset[int]]:
-    """Split a group of copies by what they hold in one piece of the file."""
+    """Split a group of copies by the contents of one byte range."""
     if len(group) < 2:
         return [group]
     return _split_by(await sums_of_piece(afr, call, files, group, offset, length), group)
@@ -74,7 +76,7 @@ async def in_groups(
 async def sums_of_piece(
     afr: ReplicaSet, call: Call, files: Mapping[int, Iatt], group: Collection[int], offset: int, length: int
 ) -> dict[int, bytes]:
-    """The checksums of one piece of the file, by copy."""
+    """Return the checksum of one byte range on each replica of `group`."""
     sums: dict[int, bytes] = {}
     for gfid in {files[child].gfid for child in group}:
         copies = [child for child in sorted(group) if files[child].gfid == gfid]
@@ -84,22 +86,22 @@ async def sums_of_piece(
 
 
 def new_checksum() -> Any:
-    """The checksum of a whole file is that of the checksums of its pieces, of `BLOCK_BYTES` each."""
+    """Return a new hash for a whole file, which is fed the checksum of each block of `BLOCK_BYTES`."""
     return hashlib.blake2b(digest_size=CHECKSUM_BYTES)
 
 
 async def checksums(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt]) -> Mapping[int, bytes]:
-    """The checksums of whole files of one size, by copy."""
+    """Return the whole-file checksum on each replica. The files must be of equal size."""
     sums = {child: new_checksum() for child in files}
     for offset in range(0, max((iatt.size for iatt in files.values()), default=0), BLOCK_BYTES):
-        await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+        await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
         for child, of_piece in (await sums_of_piece(afr, call, files, files, offset, BLOCK_BYTES)).items():
             sums[child].update(of_piece)
     return {child: each.digest() for child, each in sums.items()}
 
 
 def _split_by(values: Mapping[int, object], group: frozenset[int]) -> Sequence[frozenset[int]]:
-    """Split a group into copies of the same value."""
+    """Partition a group of replicas by value."""
     return [
         frozenset(c for c in group if values[c] == value) for value in dict.fromkeys(values[c] for c in sorted(group))
     ]
@@ -109,30 +111,30 @@ def _split_by(values: Mapping[int, object], group: frozenset[int]) -> Sequence[f
 
 
 def device(iatt: Iatt) -> int:
-    """The number of a device. 0 for other objects, because some file systems put something else there."""
+    """Return the device number, or 0 for a non-device: some file systems store other data in that field."""
     return iatt.rdev if stat.S_ISBLK(iatt.mode) or stat.S_ISCHR(iatt.mode) else 0
 
 
 async def targets(call: Call, children: Sequence[Translator], gfid: Gfid) -> Sequence[bytes]:
-    """The targets of a symlink's copies, in the order of the children."""
+    """Return the target of a symlink on each of the `children`, in order."""
     outcomes = await fan_out(children, Translator.readlink, call, Loc(gfid), PATH_MAX)
     return [outcome.reply.target for outcome in outcomes]
 
 
 IDENTITY = "volgraph-id"
-"""The attribute by which a mirror knows a copy ends so."""
+"""Suffix of the xattr in which an afr stores a replica's identity."""
 BRICKS_OWN = ("trusted.gfid", "trusted.glusterfs.", "trusted.pgfid.", "trusted.bit-rot.", "glusterfs.", "link-count")
-"""Extended attributes that each brick keeps for itself begin so."""
+"""Prefixes of the xattrs that are private to each brick."""
 
 
 def own_xattrs(keys: Keys, xdata: Xdata) -> Mapping[str, bytes]:
-    """Of the xdata of a lookup, the extended attributes that all copies must share.
+    """Return the xattrs in a lookup's xdata that must be equal on all replicas.
 
-    1. Those of the brick itself and the changelog of this afr are left out.
-    2. What translators above keep on an object is not: without the size of a file that is cut into blocks, a healed
-       copy would end after its first block.
-    3. Of the changelogs of other afrs, and of copies that were forgotten, only what counts: zeros mean as much as no
-       attribute. Else a new disk, which has no zeros, would be in conflict with the others.
+    1. The brick's private xattrs and this afr's changelog are excluded.
+    2. The xattrs of translators above are included. Without the size xattr of a sharded file, a healed copy would end
+       after its first block.
+    3. Changelog counters of other afrs and of removed replicas are included only if they are nonzero, since zeros are
+       equivalent to a missing xattr. Otherwise a new disk, which has no such zeros, would conflict with the others.
     """
     return {
         name: value
@@ -146,8 +148,11 @@ def own_xattrs(keys: Keys, xdata: Xdata) -> Mapping[str, bytes]:
 
 
 def xattrs_to_share(keys: Keys, one: Xdata, two: Xdata) -> tuple[dict[str, bytes], dict[str, bytes]]:
-    """The same for two copies. If both are children of another mirror, too, that one keeps attributes on them that have
-    to differ. So it is after a mirror was renamed, or when two mirrors use the same disks in turn."""
+    """Return `own_xattrs` of two replicas, without the keys of another afr of which both are children.
+
+    That afr's keys have to differ between the two. This happens after an afr was renamed, or when two afrs use the same
+    disks in turn.
+    """
     first, second = own_xattrs(keys, one), own_xattrs(keys, two)
     others = [key.removesuffix(IDENTITY) for key in first if key.endswith(IDENTITY) and _siblings(key, first, second)]
     if not others:
@@ -165,13 +170,13 @@ def without_dirty_flags(xattrs: Mapping[str, bytes]) -> dict[str, bytes]:
 
 
 def difference_of_xattrs(keys: Keys, one: str, first: Xdata, two: str, second: Xdata) -> str:
-    """Which extended attributes differ on two copies of these names, for people; empty if none does."""
+    """Describe which xattrs differ between the replicas named `one` and `two`. Return "" if none does."""
     ours, theirs = xattrs_to_share(keys, first, second)
     differ = sorted(key for key in without_dirty_flags({**ours, **theirs}) if ours.get(key) != theirs.get(key))
     return f"{', '.join(differ[:3])} differ on {one} and {two}" if differ else ""
 
 
 def _siblings(key: str, one: Mapping[str, bytes], two: Mapping[str, bytes]) -> bool:
-    """Do two copies have different ids in one set?"""
+    """Return whether two replicas have different UUIDs within the same replica set."""
     first, second = Identity.read(one[key]), Identity.read(two.get(key))
     return first is not None and second is not None and first.own != second.own and first.everyone == second.everyone

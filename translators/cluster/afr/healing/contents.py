@@ -1,4 +1,4 @@
-"""Healing what one object holds: the bytes of a file, and its attributes."""
+"""Data and metadata self-heal of a single object."""
 
 from __future__ import annotations
 
@@ -61,26 +61,26 @@ R = TypeVar("R")
 P = ParamSpec("P")
 
 LOCKED_SECONDS = 0.05
-"""After this time a long copy lets clients make the changes that wait."""
+"""How long the heal of a large file holds the lock before it lets waiting clients write."""
 UNLIKE_ENOUGH, UNSEEN_MAX = 4, 64
-"""After so many pieces that differ, the next ones are sent without a comparison, up to so many."""
+"""After more than `UNLIKE_ENOUGH` differing blocks in a row, send up to `UNSEEN_MAX` without comparing them."""
 SLOW_BYTES = 16 << 20
-"""So many bytes a second are expected of a disk before it has shown its speed."""
+"""Assumed disk throughput in bytes per second, until the real one has been measured."""
 PROGRAM_BITS = stat.S_ISUID | stat.S_ISGID
 CANNOT = frozenset((errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL))
-"""Errors by which a disk says that it knows nothing of holes."""
+"""Errors that mean that the file system does not support holes."""
 
 
 async def heal_data(healing: Healing, found: Callable[[Gfid], None]) -> bool:
-    """Heal the bytes of a file. Returns whether there was anything to heal.
+    """Heal the contents of a file. Return whether there was anything to heal.
 
-    Which copies are right, in this order:
+    The sources are chosen as follows:
 
-    1. Every copy is blamed: `_decided` tells.
-    2. Some copies are not blamed, and all outcomes are known: these copies.
-    3. Some copies are not blamed, but an outcome is unknown: the one of them that `best_file` chooses.
+    1. Every copy is blamed: see `_decided`.
+    2. Some copies are not blamed, and no change is in doubt: those copies.
+    3. Some copies are not blamed, but a change is in doubt: the one among them that `best_file` chooses.
 
-    All other copies are overwritten. What a person wrote into one of them is kept beside first.
+    All other copies are overwritten. An out-of-band edit in one of them is first saved as a conflict copy.
     """
     if healing.compares:
         await examine_contents(healing)
@@ -95,7 +95,7 @@ async def heal_data(healing: Healing, found: Callable[[Gfid], None]) -> bool:
     direction = await _decided(healing, found) if judged.split else judged
     sources, sinks = set(direction.sources), set(direction.sinks)
     source = min(sources)
-    unkept = () if judged.split else direction.sinks  # `_decided` has kept what loses
+    unkept = () if judged.split else direction.sinks  # `_decided` has already dealt with the losers
     await require_same_name(healing, source, unkept, found)
     edited = list[int]()
     if healing.in_doubt(Kind.DATA, sources):
@@ -125,16 +125,16 @@ async def heal_data(healing: Healing, found: Callable[[Gfid], None]) -> bool:
 
 
 async def _decided(healing: Healing, found: Callable[[Gfid], None]) -> Direction:
-    """Which copies of a file are right if every copy is blamed.
+    """Choose the sources of a file of which every copy is blamed.
 
-    1. All copies are equal: all of them, unless an arbiter knows of later bytes.
-    2. Only one has changed since all were known to be equal: this one (see `edits`).
-    3. They differ otherwise, or no copy is whole: those that the policy chooses. Each other version is kept beside,
-       unless it is to be discarded. SplitBrain: there is no policy, or it cannot tell.
+    1. All copies are identical: all of them, unless an arbiter knows of later writes.
+    2. Only one has changed since the baseline: that one (see `copies_that_count`).
+    3. They differ in another way, or no copy is complete: those that the policy chooses. Every other version is saved
+       as a conflict copy, unless the policy discards it. Raises SplitBrain if there is no policy or it cannot decide.
 
-    A copy that has only a part of the file has no version, if another copy is whole. NotNow: a whole one may be away.
-    One that a heal has made on a new disk has no version either, unless it is the only whole one. Among parts an empty
-    one has none: a heal may just have made it, and it would win as the newest.
+    A partial copy is not a version if another copy is complete. NotNow is raised if a complete one may be offline. A
+    copy that a heal created on a resyncing replica is not a version either, unless it is the only complete one. If all
+    copies are partial, an empty one is not a version: a heal may just have created it, and it would win as the newest.
     """
     incomplete = frozenset(child for child, copy in healing.copies.items() if any(copy.record.incomplete))
     if incomplete and healing.away and not healing.resolving:
@@ -157,7 +157,7 @@ async def _decided(healing: Healing, found: Callable[[Gfid], None]) -> Direction
     else:
         alone = f", {healing.names(compared.alone)} alone" if compared.alone else ""
         why = healing.because or f"the versions differ{alone}"
-    if not (nowhere_whole or healing.away):  # else a copy that returns may end the conflict
+    if not (nowhere_whole or healing.away):  # otherwise a returning replica may resolve the split-brain
         healing.afr.files.in_conflict(healing.gfid)
     right = choose(healing, compared.groups, why)
     losers = [min(group) for group in compared.groups if group != right and not healing.policy.discard]
@@ -173,15 +173,18 @@ async def _decided(healing: Healing, found: Callable[[Gfid], None]) -> Direction
 
 
 def _arbiter_knows_later_bytes(healing: Healing, whole: Collection[int]) -> bool:
-    """It blames each whole copy, and the copy that had what they missed is a new one by now."""
+    """Return whether an arbiter blames every complete copy, and the replica with the missed writes was replaced."""
     arbiters = [healing.found[child] for child in healing.afr.copies.keys.arbiters if child in healing.found]
     blames_all = any(all(arbiter.record.pending[child][Kind.DATA] for child in whole) for arbiter in arbiters)
     return blames_all and bool(healing.without_version)
 
 
 async def _not_filled_yet(healing: Healing) -> frozenset[int]:
-    """The copies that a heal has made on a disk that is being filled. They blame no other copy, and it is on record
-    that the volume itself writes them. Empty if there is no other copy: then they are all that a person can choose."""
+    """Return the copies that a heal has created on resyncing replicas.
+
+    They blame no other copy and are journaled as heal targets. The result is empty if there is no other copy, since
+    they are then all that the operator can choose from.
+    """
     stood = (await healing.on_record()).get(b"", {})
     found = frozenset(
         child
@@ -192,8 +195,10 @@ async def _not_filled_yet(healing: Healing) -> frozenset[int]:
 
 
 async def _changed_by_hand(healing: Healing, source: int, sinks: Collection[int]) -> tuple[list[int], set[int]]:
-    """Two groups of the sinks that do not hold what is on record of them: those that a person has changed, and those
-    that are equal to the source."""
+    """Check the sinks that no longer match their pre-image.
+
+    Return those that were edited out of band, and those that are identical to the source.
+    """
     stood = (await healing.on_record()).get(b"", {})
     edited, equal = list[int](), set[int]()
     for child in sorted(sinks):
@@ -203,15 +208,17 @@ async def _changed_by_hand(healing: Healing, source: int, sinks: Collection[int]
             if compared.alike:
                 equal.add(child)
             elif source in compared.whole:
-                continue  # it is only the beginning of the source
+                continue  # the sink is a prefix of the source
             elif child not in healing.afr.copies.unfilled or not await was_on_all_copies(healing, child):
                 edited.append(child)
     return edited, equal
 
 
 async def _changed_since_doubt(healing: Healing, source: int, others: Collection[int]) -> list[int]:
-    """The other copies that hold something else than the source, if a person has written to any copy since the change
-    of unknown outcome. An edit of the source hides when that change was, so each of the others may be an edit, too."""
+    """Return the `others` that differ from the source, if any copy was edited out of band after the in-doubt change.
+
+    An edit of the source hides the time of that change, so each of the others may have been edited too.
+    """
     files = {child: healing.copies[child].iatt for child in (source, *sorted(others))}
     if not others or not any([await _is_later_edit(healing, child) for child in files]):
         return []
@@ -235,7 +242,7 @@ async def _is_later_edit(healing: Healing, child: int) -> bool:
 
 
 async def keep_edits(healing: Healing, found: Callable[[Gfid], None]) -> None:
-    """Keep beside what a person wrote into copies that missed changes. The heal itself may come later."""
+    """Save out-of-band edits of stale copies as conflict copies. The heal itself may follow later."""
     direction = healing.directed(Kind.DATA)
     if not direction.split and direction.sinks:
         edited, _ = await _changed_by_hand(healing, min(direction.sources), direction.sinks)
@@ -245,7 +252,7 @@ async def keep_edits(healing: Healing, found: Callable[[Gfid], None]) -> None:
 
 
 def _raise_for_unhealed(healing: Healing, errors: Mapping[int, OSError]) -> None:
-    """Raise an error that names each copy that could not be healed, and why."""
+    """Raise an OSError that names each replica that could not be healed, with the reason."""
     if errors:
         reasons = [f"{healing.name(child)}: {error.strerror or error}" for child, error in sorted(errors.items())]
         code = errors[min(errors)].errno or errno.EIO
@@ -254,34 +261,35 @@ def _raise_for_unhealed(healing: Healing, errors: Mapping[int, OSError]) -> None
 
 @define(eq=False)
 class Rewriting:
-    """Copies the bytes of a good copy over those of others. Holes are neither read nor filled. Of a long file, a remote
-    copy is sent only the pieces that differ.
+    """Copies the contents of a source over the sinks.
 
-    The file is locked, but a long copy lets clients make their changes in between. These reach all copies alike: pieces
-    that are copied already stay equal, and the others will be.
+    Holes are neither read nor filled. For a large file, a remote sink is sent only the blocks that differ.
+
+    The file is locked, but a long heal releases the lock periodically to let clients write. Their writes reach all
+    copies alike, so blocks that are already copied stay equal, and the rest will become equal.
     """
 
     healing: Healing
     source: int
     sinks: set[int]
-    """The copies that are rewritten. A copy leaves this set when a step fails on it."""
+    """The copies being rewritten. A copy is dropped from this set when a step fails on it."""
     lets_changes_in: bool
-    """Not if it is in doubt which copy is right: then the copies have to be equal before a client changes them."""
+    """False if the choice of source is in doubt: the copies must then be equal before a client changes them."""
     errors: dict[int, OSError] = field(init=False, factory=dict)
-    """Why each copy that has left did so."""
+    """The error of each sink that was dropped."""
     fd: Fd = field(init=False)
     _had: Mapping[int, Iatt] = field(init=False)
-    """The attributes of all copies before the first write."""
+    """The attributes of each copy before the first write."""
     _capabilities: Mapping[int, Any] = field(init=False)
-    """Those of all copies before the first write."""
+    """The file capabilities of each copy before the first write."""
     _locked_until: float = field(init=False)
-    """When clients that wait have their turn."""
+    """When the lock is next released for waiting clients."""
     _far: frozenset[int] = field(init=False)
-    """The remote copies. On a disk of this host it takes as long to compare a piece as to write it."""
+    """The remote sinks. On a local disk, comparing a block takes as long as writing it."""
     _unlike: int = field(init=False, default=0)
-    """How many pieces in a row were found to differ."""
+    """The number of consecutive blocks that were found to differ."""
     _sent_unseen: int = field(init=False, default=0)
-    """How many of the next pieces are sent without a comparison."""
+    """The number of upcoming blocks to send without comparing them."""
 
     def __attrs_post_init__(self) -> None:
         self.sinks, self.fd = set(self.sinks), Fd(self.healing.gfid, os.O_RDWR)
@@ -306,7 +314,7 @@ class Rewriting:
         if overwrites:
             self.healing.seconds_left = self._size / SLOW_BYTES
         if self._size and any(self._had[sink].size for sink in self.sinks):
-            # A source that cannot be read must not cost the others what they have.
+            # Check that the source is readable before the sinks lose their contents.
             await self._read(1, 0)
         await self._say_incomplete()
         await self._on_each(self.sinks, Translator.ftruncate, self.healing.call, self.fd, self._size)
@@ -322,11 +330,12 @@ class Rewriting:
                 await self._let_changes_in(partial(self.healing.run.pace.rest, self.healing.afr))
                 long = True
         self.healing.rests()
-        if long:  # this sync may take long. It leaves little to the next one
+        if long:  # this sync may be slow, but leaves little for the final one
             await self._let_changes_in(self._sync)
         for child in sorted(self.sinks):
             await self._restore_attributes(child)
-        await self._sync()  # last: a copy that lost its power and kept the time of the heal would look edited by hand
+        # Sync last: a copy that kept the heal's mtime after a power loss would look edited out of band.
+        await self._sync()
 
     async def rewrite_corrupt(self) -> None:
         """Empty and rewrite the sinks that could not be overwritten in place, such as a cipher's with a damaged header.
@@ -343,8 +352,11 @@ class Rewriting:
         self.errors = {sink: error for sink, error in self.errors.items() if sink not in emptied} | again.errors
 
     async def _say_incomplete(self) -> None:
-        """Each copy says itself that it is not complete, as long as it is written. A loss of power may not keep some of
-        the new bytes and lose the mark: where bytes are overwritten, the file is synced first."""
+        """Flag each sink as partial before it is written.
+
+        A power loss must not keep some of the new data and lose the flag, so a file that has data to overwrite is
+        synced first.
+        """
         for sink in sorted(self.sinks):
             try:
                 await self.healing.begin_to_write(sink, (self.source,))
@@ -363,8 +375,10 @@ class Rewriting:
         await self._on_each(self.sinks, Translator.fsync, self.healing.call.with_xdata(how), self.fd, 0)
 
     async def _let_changes_in(self, meanwhile: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Let clients that wait change the file, and lock it again. NotNow: the source has missed such a change, or may
-        have missed it."""
+        """Release the lock so that waiting clients can change the file, then take it again.
+
+        Raises NotNow if the source has missed such a change, or may have.
+        """
         healing, before = self.healing, self.healing.found
         async with healing.letting_changes_in():
             if meanwhile is not None:
@@ -376,14 +390,13 @@ class Rewriting:
         judged = healing.directed(Kind.DATA)
         if self.source not in judged.sources or healing.in_doubt(Kind.DATA, judged.sources):
             raise NotNow("it was changed meanwhile, and a good copy missed that")
-        # What a sink has missed since stays on record: only the marks that were read first are taken back.
+        # Keep the counters that were read first. Only those are cleared, so whatever a sink missed since stays pending.
         healing.found = {child: Copy(copy.iatt, before[child].record) for child, copy in healing.found.items()}
         healing.turn_to(Kind.DATA)
-        self._locked_until = self._now() + max(LOCKED_SECONDS, waited)  # the heal has half of the time at least
+        self._locked_until = self._now() + max(LOCKED_SECONDS, waited)  # the heal gets at least half of the time
 
     async def _next_data(self, offset: int, size: int) -> tuple[int, int]:
-        """The start and the end of the next bytes that are not a hole. On a disk that knows nothing of holes that is
-        the rest of the file."""
+        """Return the start and end of the next data extent; without support for holes, the rest of the file."""
         iatt, child, call = self.healing.copies[self.source].iatt, self.healing.child(self.source), self.healing.call
         if iatt.blocks * 512 >= size:
             return offset, size
@@ -399,10 +412,9 @@ class Rewriting:
         return min(start, size), min(end, size)
 
     async def _copy(self, offset: int, end: int) -> int:
-        """Copy the bytes up to `end`, or as many as there is time for before clients have their turn. Returns where it
-        ended."""
+        """Copy up to `end`, or until it is time to let clients write. Return the offset reached."""
         while offset < end and self.sinks:
-            await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+            await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
             length = min(BLOCK_BYTES, end - offset)
             differing = await self._differing(offset, length)
             if differing:
@@ -427,8 +439,11 @@ class Rewriting:
             raise OSError(errno.EIO, f"not read on {self.healing.name(self.source)}: {error.strerror}") from error
 
     async def _differing(self, offset: int, length: int) -> set[int]:
-        """The sinks that hold something else in this piece, or perhaps do. In a file that differs everywhere, fewer and
-        fewer pieces are compared, because that takes as long as to send them."""
+        """Return the sinks on which this block differs or may differ.
+
+        In a file that differs everywhere, fewer and fewer blocks are compared, since comparing takes as long as
+        sending.
+        """
         holding = self._holding(offset) & self._far
         if self._size <= BLOCK_BYTES or not holding:
             return set(self.sinks)
@@ -438,7 +453,7 @@ class Rewriting:
         files = {child: self.healing.copies[child].iatt for child in (self.source, *holding)}
         try:
             groups = await in_groups(self.healing.afr, self.healing.call, files, frozenset(files), offset, length)
-        except OSError:  # the write will tell which copy fails
+        except OSError:  # the write will show which replica is failing
             return set(self.sinks)
         alike = next(group for group in groups if self.source in group)
         self._unlike = 0 if holding <= alike else self._unlike + 1
@@ -446,7 +461,7 @@ class Rewriting:
         return self.sinks - alike
 
     async def _clear(self, start: int, end: int) -> None:
-        """Make a hole where a copy held something; write zeros if its disk cannot make one."""
+        """Punch a hole in the sinks that had data in this range, or write zeros where holes are not supported."""
         holding = self._holding(start)
         if start == end or not holding:
             return
@@ -462,13 +477,17 @@ class Rewriting:
             start += len(zeros)
 
     def _holding(self, offset: int) -> set[int]:
-        """The copies that had bytes at or after this offset. All others have a hole there, or what clients have written
-        since, so no zeros need to be written."""
+        """Return the sinks whose old size exceeds `offset`.
+
+        The others have a hole there, or data that clients have written since, so they need no zeros.
+        """
         return {child for child in self.sinks if self._had[child].size > offset}
 
     async def _write(self, children: Collection[int], data: Buffer, offset: int) -> None:
-        """Write all of the data. After a short write the rest is sent once more: a disk that is full takes a part
-        first, and tells the error with the rest."""
+        """Write all of `data`, retrying the remainder after a short write.
+
+        A full disk first accepts a part, and reports the error only for the remainder.
+        """
         writes = [(children, 0)]
         while writes:
             children, done = writes.pop()
@@ -483,9 +502,11 @@ class Rewriting:
                     self._leave(child, fail(errno.EIO, f"{outcome.value.count} of {len(rest)} bytes written"))
 
     async def _restore_attributes(self, child: int) -> None:
-        """Give a copy back what writing has removed: capabilities, set-user-id and set-group-id. It gets only those
-        that the source has, too, because a client's write may have removed them there. The times become those of the
-        source, as a heal changes nothing for people."""
+        """Restore what writing has stripped from a sink: file capabilities, setuid and setgid.
+
+        Only those that the source also has are restored, because a client's write may have stripped them there. The
+        times are set to those of the source, since a heal must not look like a modification.
+        """
         healing = self.healing
         wanted, had = healing.copies[self.source].iatt, self._had[child]
         new = NewAttributes(atime_ns=wanted.atime_ns, mtime_ns=wanted.mtime_ns)
@@ -514,19 +535,19 @@ class Rewriting:
 
 
 def wrote_all(outcome: Outcome[Written], size: int) -> bool:
-    """A short write counts as a failed one."""
+    """Return whether a write succeeded in full. A short write counts as a failure."""
     return outcome.value is not None and outcome.value.count == size
 
 
 async def heal_metadata(healing: Healing, found: Callable[[Gfid], None]) -> bool:
-    """Heal mode, owner, times and extended attributes. Returns whether there was anything to heal.
+    """Heal mode, owner, times and xattrs. Return whether there was anything to heal.
 
-    Which copies are right, in this order:
+    The sources are chosen as follows:
 
-    1. Every copy is blamed: of directories that differ only in their times and in the keys of mirrors above, the
-       latest. Else the one that the policy chooses. SplitBrain: there is no policy, or it cannot tell.
-    2. Some copies are not blamed, and all outcomes are known: these copies.
-    3. Some copies are not blamed, but an outcome is unknown: the first of them.
+    1. Every copy is blamed: the newest, for directories that differ only in their times and in the keys of outer afrs.
+       Otherwise the one that the policy chooses. Raises SplitBrain if there is no policy or it cannot decide.
+    2. Some copies are not blamed, and no change is in doubt: those copies.
+    3. Some copies are not blamed, but a change is in doubt: the first of them.
     """
     if healing.compares or healing.resolving:
         await examine_target(healing, found)
@@ -560,8 +581,10 @@ async def heal_metadata(healing: Healing, found: Callable[[Gfid], None]) -> bool
 
 
 async def _require_same_object(healing: Healing) -> None:
-    """SplitBrain: the copies differ in the target of a symlink, or in the number of a device. Both are given when the
-    object is made, and no fop changes them."""
+    """Raise SplitBrain if the copies differ in symlink target or device number.
+
+    Both are fixed at creation, and no fop changes them.
+    """
     iatts = [copy.iatt for copy in healing.copies.values()]
     if len({device(iatt) for iatt in iatts}) > 1:
         raise healing.conflict("the copies are different devices")
@@ -571,8 +594,8 @@ async def _require_same_object(healing: Healing) -> None:
 
 
 async def _copy_attributes(healing: Healing, source: int, sink: int) -> None:
-    """Make the attributes of a sink those of the source."""
+    """Copy the attributes of the source to a sink."""
     wanted, present = xattrs_to_share(healing.afr.copies.keys, healing.xattrs[source], healing.xattrs[sink])
     iatt = healing.copies[source].iatt
-    has_times = source not in healing.stand_ins  # else it got no write, and so has the time of none
+    has_times = source not in healing.stand_ins  # an arbiter gets no writes, so its mtime is meaningless
     await set_attributes(healing, sink, healing.loc, iatt, wanted, present, has_times)

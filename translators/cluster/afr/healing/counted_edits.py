@@ -1,5 +1,7 @@
-"""Tells whether the edits on one disk are too many for a person to have made them by hand. Then a folder was restored,
-or a faulty program or ransomware has written there, and a person decides."""
+"""The limit on the number of out-of-band edits that a heal propagates.
+
+A large number of edits on one disk suggests a restored backup, a faulty process or ransomware, so the operator decides.
+"""
 
 from __future__ import annotations
 
@@ -9,25 +11,28 @@ from volgraph.graph import Gfid
 from volgraph.graph.lazy_attrs import define, field
 
 MANY = 100
-"""Up to so many are never too many."""
+"""Up to this many edits are always accepted."""
 SHARE = 10
-"""Of all files, one in `SHARE` may be edited."""
+"""The limit if all files are compared: one file in `SHARE`, but at least `MANY`."""
 
 
 @define(eq=False)
 class CountedEdits:
-    """The edits that a heal has met."""
+    """The out-of-band edits that a heal has found."""
 
     files: set[Gfid] = field(factory=set)
     compared: int = 0
-    """How many files were compared. 0: only some were looked at, so that their share tells nothing."""
+    """The number of files compared. 0 if only some were checked, so that a ratio would be meaningless."""
     counting: bool = False
-    """The heal follows no edit yet, because it has not met all of them."""
+    """True during the counting pass, in which no edit is propagated yet."""
     too_many_before: Collection[Gfid] = ()
-    """An earlier heal of everything has found these to be too many."""
+    """The edits that an earlier volume-wide heal rejected as too many."""
 
     def are_too_many(self, followed: int) -> bool:
-        """`followed`: how many edits were followed in the last day. It counts if not all files are compared."""
+        """Return whether the limit is exceeded.
+
+        `followed` is the number of edits propagated in the last day. It counts only if not all files are compared.
+        """
         if self.compared:
             return len(self.files) > max(MANY, self.compared // SHARE)
         return bool(self.files & set(self.too_many_before)) or len(self.files) + followed > MANY

@@ -1,6 +1,6 @@
-"""Finding the objects that have to be healed, and healing them.
+"""The self-heal daemon: it finds the objects that need healing and heals them.
 
-They are found in the indices that bricks keep, or by a walk through the whole tree.
+Candidates come from the heal indices of the bricks, or from a walk of the whole tree.
 """
 
 from __future__ import annotations
@@ -86,15 +86,15 @@ R = TypeVar("R")
 log = logging.getLogger("volgraph.afr")
 
 PASSES_MAX = 64
-"""One heal may make another one possible. So what is left after a pass is tried again, in at most this many passes."""
+"""Maximum number of passes. One heal may enable another, so what a pass leaves is retried."""
 HEALED_LISTED = 10_000
-"""So many healed objects are listed by a heal in the background. There may be millions."""
+"""Maximum number of healed objects that a background heal lists. There may be millions."""
 AFTER_ACCEPT_MAX = 100
-"""So many heals are kept for the command that has accepted a copy: it may have been killed."""
+"""Maximum number of reports kept for the command that accepted a replica, which may have been killed."""
 OTHERS_SECONDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
-"""The pauses of a heal that a person has asked for, if all that is left is in the hands of another program's healer."""
+"""Retry delays of a requested heal while another process is healing all that remains."""
 TOLD_PAUSE_SECONDS = 8.0
-"""Before this one of them the person hears why the heal waits."""
+"""The delay before which the reason for waiting is logged."""
 WAITS_FOR_ANOTHER_HEALER = (
     "waiting up to a minute for another program, which heals what is left. If a program that uses the volume is stopped"
     " (Ctrl-Z, a debugger), let it go on (fg, kill -CONT) or end it"
@@ -102,56 +102,59 @@ WAITS_FOR_ANOTHER_HEALER = (
 FENCE_SECONDS = 2.0
 """How long a requested heal waits for fenced replicas. The caller's last fop may have fenced a distant one."""
 PLACING_ROUNDS = 3
-"""How often a lookup heals the directories above one that was moved by hand."""
+"""How many times a lookup heals the ancestors of a directory that was moved out of band."""
 PAUSE_SECONDS, PAUSE_SECONDS_MAX = 1.0, 600.0
-"""The pause of the background heal after an error. It doubles with each further error, up to the second value."""
+"""Initial and maximum retry delay of the background heal. It doubles with each error."""
 
 
 Listener: TypeAlias = Callable[[Gfid | None, bool, HealReport], object]
-"""Takes the object that was healed (None: all that were marked), whether unmarked objects were compared too, and the
-report."""
+"""A callback for finished heals.
+
+It receives the healed object (None for a volume-wide heal), whether objects without changelog counters were compared
+too, and the report.
+"""
 
 
 def untold(item: object) -> None:
-    """No caller wants to hear of each healed object."""
+    """Default callback, for callers that do not want to be notified of each object."""
 
 
 @define(eq=False)
 class WholeRun(Run):
-    """One heal of many objects, and its results so far."""
+    """The state and results of one heal of many objects."""
 
     outcome: dict[Gfid, tuple[Result, HealItem]] = field(factory=dict)
-    """By object: the result of its last heal. Objects that needed none are left out."""
+    """The result of each object's last heal. Objects that needed none are omitted."""
     moved: set[Gfid] = field(factory=set)
-    """Objects with marks that say that a copy missed a move."""
+    """Objects whose counters say that a replica missed a move."""
     unhealed: set[Gfid] = field(factory=set)
-    """What the present pass has left."""
+    """Objects that the current pass has left unhealed."""
     waiting: set[Gfid] = field(factory=set)
-    """Objects that are left only because other directories have to be healed first."""
+    """Objects that are unhealed only because other directories must be healed first."""
     hindered: set[Gfid] = field(factory=set)
-    """Directories that are left for another reason."""
+    """Directories that are unhealed for any other reason."""
     mended: bool = False
-    """The present pass has mended something, perhaps not everything of an object."""
+    """True if the current pass has made progress, even on a part of an object."""
     meets_others: bool = False
-    """The present pass has left something that another program is healing."""
+    """True if the current pass has skipped an object that another process is healing."""
     pauses: Iterator[float] = field(factory=lambda: iter(()))
-    """How long to wait for other programs, each time when they have all that is left."""
+    """The successive delays to wait while other processes are healing all that remains."""
     told: Callable[[HealItem], object] = untold
     """Called with each object as soon as it is healed."""
     listed: float = math.inf
-    """So many healed objects are kept in `outcome`; the others are counted."""
+    """Once `outcome` has this many items, further healed objects are only counted."""
     unlisted: int = 0
     fault: str = ""
-    """For people: the last fault of the healer itself."""
+    """A message about the healer's last internal error."""
 
     @property
     def clean(self) -> bool:
         return all(result is Result.HEALED for result, _ in self.outcome.values())
 
     def note(self, result: Result, item: HealItem) -> None:
-        """Take over the result of one heal."""
+        """Record the result of healing one object."""
         gfid = item.gfid
-        if gfid in self.outcome:  # an earlier pass has done a part
+        if gfid in self.outcome:  # an earlier pass did part of the work
             before = self.outcome[gfid][1]
             item.removed, item.came_back = before.removed + item.removed, before.came_back + item.came_back
         self.pace.went_through()
@@ -174,28 +177,33 @@ class WholeRun(Run):
 
 @define(eq=False)
 class Crawler:
-    """The healer of one afr. It works on request, and by itself when a child comes back."""
+    """The self-heal daemon of one afr. It runs on request, and automatically when a child comes back online."""
 
     afr: ReplicaSet
     trouble: str = field(init=False, default="")
-    """For people: the error that ended the last heal of everything."""
+    """A message about the error of the last volume-wide heal."""
     listeners: list[Listener] = field(init=False, factory=list)
-    """Called after every heal, also after those in the background."""
+    """Called after every heal, including background heals."""
     after_accept: list[HealReport] | None = field(init=False, default=None)
-    """What was healed since a person has accepted a copy. The command that did so reports it with its own heal, which
-    begins a moment later."""
+    """Reports of the heals since the operator accepted a replica.
+
+    The accepting command includes them in the report of its own heal, which starts shortly afterwards.
+    """
     at_work: AtWork | None = field(init=False, default=None)
-    """The heal of everything that is at work now."""
+    """Progress of the running volume-wide heal."""
     lacking: Mapping[Gfid, frozenset[int]] = field(init=False, factory=dict)
-    """What the last search for `candidates` has seen: by directory, the copies that lack objects in it. Only if a copy
-    has other users: a GlusterFS volume loses files with a brick, and no mark tells."""
+    """By directory, the replicas that lacked objects in it during the last search for `candidates`.
+
+    Filled only if a replica is shared with other clients: a GlusterFS volume that loses a brick loses files without any
+    changelog counter.
+    """
     pause: float = field(init=False, default=PAUSE_SECONDS)
     _came_back_before: dict[Gfid, tuple[NameChange, ...]] = field(init=False, factory=dict)
-    """By directory: names of an old disk that a caller has looked up before the heal came to them. It reports them."""
+    """By directory, entries of an old disk that a lookup has restored, kept for the daemon to report."""
     _groups: dict[tuple[str, ...], tuple[str, ...]] = field(init=False, factory=dict)
-    """The groups of copies that reports name."""
+    """Interned tuples of replica names, for reports."""
     _too_many_edits: Collection[Gfid] = field(init=False, default=())
-    """Files that were edited on a disk itself, if the last heal of everything has found too many."""
+    """The files edited out of band, if the last volume-wide heal found too many."""
     _being_compared: set[Gfid] = field(init=False, factory=set)
     _pausing: bool = field(init=False, default=False)
     _wanted: bool = field(init=False, default=False)
@@ -209,15 +217,17 @@ class Crawler:
         self._began = self.afr.seams.clock.monotonic()
 
     def wake(self) -> None:
-        """Heal in the background, as soon as enough children are up. To be called when a child comes up."""
+        """Start a background heal as soon as enough children are online. Call this when a child comes up."""
         self._wanted = True
         if self.afr.self_heal_daemon and self.afr.may_heal and self._running is None:
             self._running = ReplyFuture()
             self.afr.tasks.start_daemon(self._background())
 
     def wake_later(self) -> None:
-        """Heal in the background after a pause. To be called when a copy missed a change and its child stays up: the
-        child may be in trouble still, as with a full disk."""
+        """Start a background heal after a delay.
+
+        Call this when a replica missed a change but stays online. The cause, such as a full disk, may persist.
+        """
         if self.afr.self_heal_daemon and not self._pausing:
             self._pausing = True
             self.afr.tasks.start_daemon(self._wake_after_pause())
@@ -232,7 +242,7 @@ class Crawler:
                 if not report.pending and not report.failed:
                     self.pause = PAUSE_SECONDS
                 elif self.trouble or len(self.afr.copies.up) == len(self.afr.children):
-                    self.wake_later()  # else a child that comes up wakes the healer
+                    self.wake_later()  # otherwise a returning child wakes the healer
         except OSError:
             self.wake_later()
         finally:
@@ -241,25 +251,28 @@ class Crawler:
                 running.resolve(None)
 
     def _may_soon_end(self) -> bool:
-        """May this program end at any moment, as a command does that lists a directory?"""
+        """Return whether this process may exit at any moment, like a command that only lists a directory."""
         return self.afr.graph.brief or self.afr.seams.clock.monotonic() - self._began < STAYS_SECONDS
 
     async def _wake_after_pause(self) -> None:
-        """Heal if enough children are up by then. If not, the next child that comes up wakes the healer."""
+        """Wake the healer after the retry delay. If too few children are online then, the next to come up wakes it."""
         pause, self.pause = self.pause, min(2 * self.pause, PAUSE_SECONDS_MAX)
         await self.afr.seams.clock.sleep(pause)
         self._pausing = False
         self.wake()
 
     async def rest(self) -> None:
-        """Wait until no background heal is at work."""
+        """Wait until no background heal is running."""
         while self._running is not None:
             with suppress(OSError):
                 await self._running
 
     async def candidates(self, full: bool, on: Collection[int] | None = None) -> set[Gfid]:
-        """Objects that may have to be healed: all that any child has if `full`, or if a child keeps no index. `on`: the
-        children that are asked, if not those that are up."""
+        """Return the objects that may need healing.
+
+        If `full` is set or a child keeps no index, that is every object on any child. `on` selects the children to ask;
+        the default is those online.
+        """
         found = None if full else await self.marked(on=on)
         if found is None:
             return await self._whole_tree(on)
@@ -267,7 +280,7 @@ class Crawler:
         return found
 
     async def marked(self, indices: Sequence[str] = INDICES, on: Collection[int] | None = None) -> set[Gfid] | None:
-        """Objects that bear marks, or did lately. None: a child keeps no index of them."""
+        """Return the objects that have changelog counters, or recently had. Return None if a child keeps no index."""
         found: set[Gfid] = set()
         for number in sorted(self.afr.copies.up if on is None else on):
             part = await index_of(self.afr.children[number], self.afr.copies.own_call(), indices)
@@ -277,29 +290,32 @@ class Crawler:
         return found
 
     async def finish_interrupted(self) -> None:
-        """Heal what was under change when a program was killed: a reader could see the old state of it now, and the
-        new one after its heal. This is little, and waits for no other heal."""
+        """Heal the objects that a killed process was changing.
+
+        Otherwise a reader could see the old state now and the new one after a later heal. There are few such objects,
+        and this does not wait for other heals.
+        """
         for gfid in sorted(await self.marked([UNDER_CHANGE]) or ()):
             with self._faults.as_errors(gfid):
                 await self._heal(gfid, WholeRun())
 
     async def _whole_tree(self, on: Collection[int] | None = None) -> set[Gfid]:
-        """Every object that any child has."""
+        """Return every object that any child has."""
         found = {ROOT_GFID}
         directories, lacking = deque([ROOT_GFID]), dict[Gfid, frozenset[int]]()
         while directories:
-            await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+            await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
             gfid, has = directories.popleft(), dict[int, set[Gfid]]()
             for number in sorted(self.afr.copies.up if on is None else on):
                 try:
                     listed = await inside(self.afr.children[number], self.afr.copies.own_call(), gfid)
                 except OSError as error:
-                    # EIO: a unify has lost a file of this directory. ENOTCONN: a part of a distribute is away.
+                    # EIO: a unify has lost a file of this directory. ENOTCONN: part of a distribute is offline.
                     partly_away = error.errno == errno.ENOTCONN and len(copies_below(self.afr.children[number])) > 1
                     is_local = error.errno in (*DAMAGED, errno.EIO, errno.EXDEV)  # EXDEV: a mount hides it
                     if not is_local and not (partly_away and number in self.afr.copies.up):
                         raise
-                    continue  # the heal of the directory itself tells of it
+                    continue  # the heal of the directory itself reports the error
                 has[number] = {iatt.gfid for iatt in listed}
                 for iatt in listed:
                     if iatt.gfid not in found:
@@ -324,15 +340,16 @@ class Crawler:
         may_soon_end: Callable[[], bool] = never,
         waits_for_others: bool = False,
     ) -> HealReport:
-        """Heal one object, or all of them, until a pass changes nothing more.
+        """Heal one object, or all if `gfid` is None, until a pass makes no more progress.
 
-        Only one heal is at work at a time, and others wait for their turn. Two at once would only meet each other's
-        locks. A comparison of everything may take days, so it lets the others go first after each object.
+        Heals run one at a time, since concurrent ones would only contend for each other's locks. A scrub may take days,
+        so it yields to waiting heals after each object.
 
-        `policy` is what a person has just decided: about one `name` in the directory `gfid`, or about all conflicts.
-        `told` is called with each object as soon as it is healed. The report lists `listed` of them at most.
-        `may_soon_end`: see `unbroken`. `waits_for_others`: a person wants all to be healed, also what another
-        program is healing now.
+        - `policy` is the operator's decision about the entry `name` of directory `gfid`, or about all split-brains.
+        - `told` is called with each object as soon as it is healed. The report lists at most `listed` of them.
+        - `may_soon_end` returns whether the process may exit at any moment; see `require_time`.
+        - `waits_for_others` means that the operator wants everything healed, including what another process is healing
+          now.
         """
 
         pace = pace or Pace()
@@ -385,12 +402,15 @@ class Crawler:
         try:
             yield
         finally:
-            if self._turn.statistics().owner == anyio.get_current_task():  # else it was cancelled in `_give_way`
+            if self._turn.statistics().owner == anyio.get_current_task():  # not the owner if cancelled in `_give_way`
                 self._turn.release()
 
     async def _give_way(self) -> None:
-        """Let the heals go first that wait for their turn. But while a suspect is refilled, no other comparison may
-        begin: its end would say that the suspect is complete."""
+        """Let waiting heals run first.
+
+        Not while an unclean replica is being rebuilt: another scrub must not start then, because its end would declare
+        that replica complete.
+        """
         if self._turn.statistics().tasks_waiting and not self.afr.suspects.being_refilled:
             at_work = self.at_work
             self._turn.release()
@@ -398,8 +418,11 @@ class Crawler:
             self.at_work = at_work
 
     async def _rest(self, run: WholeRun, lets_others_go: bool) -> None:
-        """Keep to the pace of a heal. A comparison in the background may rest for a minute after a long file: what a
-        copy is known to have missed must not wait for that."""
+        """Throttle the heal, letting other heals run during the pause if `lets_others_go`.
+
+        A background scrub may pause for a minute after a large file. Changes that a replica is known to have missed
+        must not wait for that.
+        """
         if not lets_others_go or self.afr.suspects.being_refilled:
             await run.pace.rest(self.afr)
             return
@@ -417,7 +440,7 @@ class Crawler:
             self.afr.graph.node_changed()
 
     async def _heal_fully(self, run: WholeRun) -> HealReport:
-        """Compare and heal everything. If nothing is left to heal, suspects are trusted again."""
+        """Scrub and heal everything. If nothing remains to heal, unclean replicas are trusted again."""
         suspects = self.afr.suspects
         try:
             await before_full_heal(self.afr)
@@ -431,9 +454,12 @@ class Crawler:
         return report
 
     async def _heal_many_first(self, run: WholeRun) -> None:
-        """Heal small files that are on record, many at once. The comparison that follows heals one file after the
-        other, and waits for the disks each time. It also sees more than the record, so directories are left to it; but
-        a copy that is being filled lacks most files, and needs its directories first."""
+        """Heal the indexed small files in batches, ahead of a scrub.
+
+        The scrub heals one file at a time and waits for the disks each time. It also finds more than the changelog
+        shows, so directories are left to it. The exception is a resyncing replica, which lacks most files and needs its
+        directories first.
+        """
         run.thorough, marked = False, sorted(await self.marked() or ())
         if self.afr.copies.unfilled:
             await self._pass_once(run, marked, None)
@@ -447,7 +473,7 @@ class Crawler:
     async def _heal(self, gfid: Gfid | None, run: WholeRun) -> HealReport:
         everything = run.thorough or run.resolving
         waiting = {gfid} if gfid is not None else await self.candidates(everything)
-        if gfid is None and run.thorough:  # no name leads to a file that a person has moved out of a disk
+        if gfid is None and run.thorough:  # no entry leads to a file that was moved out of a brick
             waiting |= await self.marked() or set()
         run.suspicious.update(self.lacking if gfid is None and run.is_asked_for else ())
         await self._pass_over(run, waiting)
@@ -475,30 +501,41 @@ class Crawler:
         return report
 
     async def _marked_by_glusterfs(self) -> set[Gfid] | None:
-        """The index once more, if a healer of GlusterFS may be at work. It fills a directory with empty files, marks
-        them, and may leave them for its next round, minutes later. Our heal then finds the directory done."""
+        """Read the index again if a GlusterFS healer may be running.
+
+        That healer fills a directory with empty files, sets their counters, and may leave them until its next crawl,
+        minutes later. This heal then finds the directory already healed.
+        """
         if self.afr.has_only_our_bricks or len(self.afr.copies.up) < len(self.afr.children):
             return None
         return await self.marked([MISSED])
 
     async def _homes_of_hidden(self, run: WholeRun) -> set[Gfid]:
-        """The directories in which other copies have what is still hidden on one copy, and all directories above. No
-        mark leads there if a person has moved the object, or if a heal was killed."""
+        """Return the directories in which other replicas have the objects that are still parked, and their ancestors.
+
+        No changelog counter leads there if the object was moved out of band, or if a heal was killed.
+        """
         hidden = [key for key, place in run.strays.items() if place.name.startswith(ASIDE)]
         shown = [(child, gfid) for hiding, gfid in hidden for child in sorted(self.afr.copies.up - {hiding})]
         return await homes_of(self.afr, run, shown)
 
     async def _forget_left_files(self, run: WholeRun) -> None:
-        """The search reads the whole tree. While a directory is hindered, files may wait for that: then only a heal
-        searches that reads the tree anyway."""
+        """Give up on waiting files that were moved out of their bricks.
+
+        The search reads the whole tree. While a directory is `hindered`, files may merely be waiting for it, so only a
+        scrub searches then: it reads the tree anyway.
+        """
         if run.waiting and (run.thorough or not run.hindered):
             for gfid in await forget_left_files(self.afr, run, run.waiting - without_place(run)):
                 run.waiting.discard(gfid)
                 run.outcome.pop(gfid, None)
 
     async def _end_deadlocks(self, run: WholeRun) -> None:
-        """While directories wait for nothing but each other: compare all in which the objects without a place stand. If
-        that does not help, let one copy decide."""
+        """Resolve directories that wait only for each other.
+
+        First compare every directory that contains an object without a settled location. If that does not help, let one
+        replica decide.
+        """
         up = sorted(self.afr.copies.up)
         while (run.waiting or run.hindered) and len(up) == len(self.afr.children):
             gfids = without_place(run)
@@ -507,7 +544,7 @@ class Crawler:
                 if not gfids:
                     return
             homes = await homes_of(self.afr, run, product(up, sorted(gfids)))
-            # On a copy that has other users, no mark need lead to the directory of what another copy lacks.
+            # On a shared replica, there may be no counter on the parent of an object that another replica lacks.
             homes |= await homes_of(self.afr, run, product(sorted(self.afr.choice.shared), sorted(run.waiting)))
             if homes <= run.suspicious and not await choose_leaders(self.afr, run, gfids):
                 return
@@ -516,8 +553,11 @@ class Crawler:
             up = sorted(self.afr.copies.up)
 
     async def _beside_conflicts(self, run: WholeRun, gfids: set[Gfid]) -> set[Gfid]:
-        """The objects that get their place now, though conflicts wait: until then no path leads to them. These are all
-        that are not below a name in conflict, and directories that were each moved into the other."""
+        """Return the `gfids` whose location is decided now, although split-brains are unresolved.
+
+        Until then no path leads to them. They are those that are not at or below an entry in split-brain, and
+        directories that were moved into each other.
+        """
         if any(gfid not in run.outcome or run.outcome[gfid][0] is not Result.SPLIT for gfid in run.hindered):
             return set()
         names = {(gfid, each.name) for gfid in run.hindered for each in run.outcome[gfid][1].conflicts}
@@ -525,8 +565,10 @@ class Crawler:
         return {gfid for gfid in sorted(gfids) if gfid in crossed or not await is_below(self.afr, run, gfid, names)}
 
     async def _forget_moves(self, run: WholeRun) -> None:
-        """Take back the marks about moves. They stay until both directories are healed, so all other marked objects
-        come first."""
+        """Clear the counters for missed moves.
+
+        They must stay until both directories are healed, so all other indexed objects are healed first.
+        """
         moved = sorted(run.moved)
 
         async def heal_the_rest() -> bool:
@@ -539,8 +581,7 @@ class Crawler:
             run.outcome |= {each: (Result.FAILED, HealItem(each, reason=str(error))) for each in moved}
 
     async def _pass_over(self, run: WholeRun, waiting: set[Gfid]) -> None:
-        """Heal these objects, and those that have to be healed because of them. What is left is tried again as long as
-        a pass mends anything."""
+        """Heal these objects and any found along the way. Retry the rest while a pass makes progress."""
         comparison = Progress(self.afr, self.afr.copies.own_call()) if run.thorough and len(waiting) > 1 else None
         order = sorted(waiting) if comparison is None else await comparison.in_turn(waiting)
         for _ in range(PASSES_MAX):
@@ -568,7 +609,7 @@ class Crawler:
             run.at_work.begin_pass(turns)
         async with Overlapping.heals() as heals:
             while turns or await heals.end_of_one():
-                await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+                await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
                 await self._rest(run, lets_others_go=comparison is not None)
                 each = await turns.next()
                 if each is not None and turns.overlap:
@@ -580,7 +621,7 @@ class Crawler:
                     await self._heal_one(each, run, turns)
                 elif turns.small:
                     await self._heal_many(run, turns)
-        if self.afr.copies.generation != generation:  # a child has come or gone, and some objects wait for that alone
+        if self.afr.copies.generation != generation:  # membership changed, which is all that some objects wait for
             run.mended = True
 
     async def _heal_many(self, run: WholeRun, turns: Turns) -> None:
@@ -604,11 +645,12 @@ class Crawler:
         for file in healed:
             path = run.path_of(file.gfid)
             run.note(Result.HEALED, HealItem(file.gfid, named(file.sinks), named(file.sources), path=path))
-            run.names.pop(file.gfid, None)  # the item has its path, and no path leads through a file
+            run.names.pop(file.gfid, None)  # the item has its path, and a file is never an ancestor
 
     async def _heal_one(self, gfid: Gfid, run: WholeRun, turns: Turns, rests: Callable[[], None] = nothing) -> None:
-        """Heal one object. Those that have to be healed because of it are added to the `turns`."""
-        call = attrs.evolve(self.afr.copies.own_call(), attributes=False)  # no answer to a change is looked at
+        """Heal one object, and add to `turns` the objects that need healing as a result."""
+        # The attributes in replies to changes are not used.
+        call = attrs.evolve(self.afr.copies.own_call(), attributes=False)
         healing = Healing(self.afr, gfid, call, run, rests=rests, heals_along=turns.forget)
         reason, conflicts, damaged = "", tuple[Conflict, ...](), frozenset[int]()
         run.waiting.discard(gfid)
@@ -629,7 +671,7 @@ class Crawler:
         except Exception as fault:
             run.fault = self._faults.tell(fault, run.path_of(gfid) or gfid)
             result, reason = Result.FAILED, run.fault
-        except anyio.get_cancelled_exc_class():  # a short command ends, and the next heal would find nothing to tell
+        except anyio.get_cancelled_exc_class():  # a short command is exiting; the next heal could not report this
             if came_back := healing.name_changes()[1]:
                 self._log_what_came_back(run.path_of(gfid), came_back)
             raise
@@ -642,7 +684,8 @@ class Crawler:
             remarks = run.remarks.pop(gfid, [])[:NAMES_IN_MESSAGE]
             if result is Result.HEALED:
                 reason = "; ".join(filter(None, (healing.because, *remarks)))
-            if remarks and not (result is Result.HEALED and run.is_asked_for):  # no person reads them in a report
+            # Log the remarks unless they appear in a report that the operator reads.
+            if remarks and not (result is Result.HEALED and run.is_asked_for):
                 await self._log_remarks(gfid, remarks, item.path)
         if item.came_back and not run.is_asked_for:
             self._log_what_came_back(item.path or await path_of_directory(self.afr, gfid), item.came_back)
@@ -657,12 +700,12 @@ class Crawler:
             await self._drop_stale(gfid, result)
 
     async def _drop_stale(self, gfid: Gfid, result: Result) -> None:
-        """Remove an object from the indices if no mark is left of it.
+        """Remove an object without changelog counters from the indices.
 
-        - No child knows the object: its entry in the index is unlinked.
-        - Otherwise an xattrop that adds zeros makes the brick look at the marks again, and update its index.
+        - If no child has the object, its index entry is unlinked.
+        - Otherwise an xattrop that adds zeros makes the brick reread the counters and update its index.
         """
-        for number in sorted(self.afr.copies.up - self.afr.choice.shared):  # these have no index of our marks
+        for number in sorted(self.afr.copies.up - self.afr.choice.shared):  # shared replicas do not index our counters
             child, call = self.afr.children[number], self.afr.copies.own_call()
             with suppress(OSError):
                 if result is Result.NOTHING:
@@ -675,12 +718,12 @@ class Crawler:
                         await child.unlink(call, Loc(parent=where, name=gfid.text.encode()))
 
     async def _log_remarks(self, gfid: Gfid, remarks: Sequence[str], path: bytes | None = None) -> None:
-        """Such as a version that was kept beside its file. No person reads the report of this heal."""
+        """Log the remarks of a heal whose report nobody reads, such as a conflict copy that was saved."""
         path = path or await path_of_directory(self.afr, gfid) or b"a directory"
         log.warning("%s has healed %s (%s)", self.afr.name, os.fsdecode(path), "; ".join(remarks[:NAMES_IN_MESSAGE]))
 
     def _log_what_came_back(self, directory: bytes | None, came_back: Sequence[NameChange]) -> None:
-        """No person reads the report of a heal in the background."""
+        """Log entries that reappeared, since nobody reads the report of a background heal."""
         path = os.fsdecode(directory or b"a directory")
         names = ", ".join(repr(os.fsdecode(each.path)) for each in came_back[:NAMES_IN_MESSAGE])
         more = len(came_back) - NAMES_IN_MESSAGE
@@ -688,7 +731,7 @@ class Crawler:
         log.warning("%s: in %s, %s came back: remove again what was removed on purpose", self.afr.name, path, told)
 
     def _item(self, healing: Healing) -> HealItem:
-        """What is reported of this object. `sources` are the copies that no copy has blamed."""
+        """Build the report item of an object. Its `sources` are the replicas that were not blamed."""
         blamed, sources = healing.roles()
         removed, came_back = healing.name_changes()
         return HealItem(
@@ -701,12 +744,15 @@ class Crawler:
         )
 
     def _named(self, copies: tuple[str, ...]) -> tuple[str, ...]:
-        """The same tuple for all objects: there may be a million of them."""
+        """Intern a tuple of replica names. A report may have a million items."""
         return self._groups.setdefault(copies, copies)
 
     async def examine(self, gfid: Gfid) -> bool:
-        """Has a person changed one copy of this file? If so, that is put on record before a client reads one copy and
-        writes to both. False also if it cannot be found out now."""
+        """Return whether one copy of this file was edited out of band.
+
+        An edit is journaled before a client reads one copy and writes to all. Also returns False if the check is not
+        possible now.
+        """
         healing = Healing(self.afr, gfid, self.afr.copies.own_call())
         try:
             with self._faults.as_errors(gfid):
@@ -735,7 +781,7 @@ class Crawler:
             return
         healing = Healing(self.afr, gfid, self.afr.copies.own_call())
         await healing.inspect()
-        if len(healing.found) == len(healing.members):  # else it has been removed, or waits for a heal
+        if len(healing.found) == len(healing.members):  # otherwise it was removed, or awaits a heal
             async with healing.holding(Kind.DATA, waits=True):
                 await healing.inspect()
                 await examine_contents(healing)
@@ -756,19 +802,21 @@ class Crawler:
             self.afr.tasks.start(compare())
 
     async def _follow(self, edited: Healing) -> None:
-        """Give an edit to the other copies while a caller waits. A long file follows in the background."""
+        """Propagate an out-of-band edit while a caller waits. A large file is left to the background heal."""
         if edited.size > QUICK_BYTES_MAX:
             self.wake()
             return
         healing = Healing(self.afr, edited.gfid, edited.call, Run(suspicious={edited.gfid}))
         healing.followed = True
-        # The other copies are blamed: the next heal goes on.
+        # The other copies are already blamed, so the next heal continues after a failure.
         with suppress(OSError, NotNow, SplitBrain), self._faults.as_errors(edited.gfid):
             await heal_object(healing, untold)
 
     async def keep_edits(self, gfid: Gfid) -> None:
-        """Before a file is removed: give what a person wrote into a copy while that was away a name of its own. EBUSY:
-        this has to wait. Other errors say why it cannot be done."""
+        """Before a file is removed, save the out-of-band edits made on a replica that was offline as conflict copies.
+
+        Raises EBUSY if this has to wait, and other errors if it cannot be done.
+        """
         await self._with_those_that_stay(partial(self._keep_edits, gfid))
 
     async def _keep_edits(self, gfid: Gfid) -> None:
@@ -782,12 +830,15 @@ class Crawler:
             self.wake()
 
     async def want_copies(self, gfid: Gfid, number: int) -> None:
-        """Before a file gets a name that wants so many copies: put on record which ones are missing, and copy a short
-        file at once. A long one follows in the background. EBUSY: this has to wait."""
+        """Raise the replica count of a file to `number` before it gets a name that requires that many.
+
+        The missing copies are blamed. A small file is copied immediately, a large one in the background. Raises EBUSY
+        if this has to wait.
+        """
         if not await self._with_those_that_stay(partial(want_copies, self.afr, gfid, number)):
             return
         healing = Healing(self.afr, gfid, self.afr.copies.own_call())
-        # It is on record, and the next heal goes on.
+        # The copies are already blamed, so the next heal continues after a failure.
         with suppress(OSError, NotNow, SplitBrain), self._faults.as_errors(gfid):
             await healing.inspect()
             if healing.size <= QUICK_BYTES_MAX:
@@ -796,8 +847,10 @@ class Crawler:
         self.wake()
 
     async def _with_those_that_stay(self, work: Callable[[], Awaitable[R]]) -> R:
-        """Do what a caller waits for. If a copy goes away meanwhile, begin again without it: the caller would not even
-        hear of that if it had gone before. EBUSY: this has to wait."""
+        """Run `work` for a waiting caller, and retry without any replica that goes offline meanwhile.
+
+        The caller would not have noticed had the replica gone earlier. Raises EBUSY if the work has to wait.
+        """
         may_go = len(self.afr.children)
         while True:
             may_go -= 1
@@ -815,16 +868,20 @@ class Crawler:
     async def give_wanted_copies(
         self, report: HealReport, compares: bool, told: Callable[[HealItem], object], pace: Pace | None
     ) -> None:
-        """After a heal that has left nothing: give each file the number of copies that is wanted now, and add that to
-        the report. Without `compares`, only if something else was wanted before."""
+        """After a clean heal, give each file its configured replica count and add the results to `report`.
+
+        Unless `compares` is set, this is done only if the configuration has changed.
+        """
         with self._faults.as_errors("the number of copies"):
             await self._give_wanted_copies(report, compares, told, pace)
 
     async def give_up_unwanted(self, failed: Sequence[HealItem], compares: bool) -> bool:
-        """After a heal that has failed for these objects. True if some of them need less now, as a person has lowered
-        the number of copies."""
+        """Drop the unfinished copies of `failed` files that a lowered replica count no longer requires.
+
+        Called after a heal has failed for those files. Return whether any copy was dropped.
+        """
         numbers, any_given_up = NumberOfCopies(self.afr), False
-        with suppress(OSError):  # the report tells what is wrong
+        with suppress(OSError):  # the report already shows the error
             if self.afr.wanted_copies.everywhere or (await numbers.is_settled() and not compares):
                 return False
             wrong = await numbers.wrong()
@@ -857,7 +914,7 @@ class Crawler:
     async def _remove_surplus(
         self, report: HealReport, surplus: Mapping[Gfid, int], told: Callable[[HealItem], object]
     ) -> None:
-        """`surplus`: by file, how many copies are to stay."""
+        """Remove surplus copies. `surplus` maps each file to the number of copies to keep."""
         away = [child.name for number, child in enumerate(self.afr.children) if number not in self.afr.copies.up]
         if surplus and away:
             why = f"surplus copies of files stay until {' and '.join(away)} is back"
@@ -871,19 +928,22 @@ class Crawler:
                 item.reason = str(error)
                 (report.pending if isinstance(error, NotNow) else report.failed).append(item)
                 continue
-            if removed:  # else the copies only did not say the same
+            if removed:  # otherwise the replicas merely disagreed about the arbiters
                 item.reason = f"copy removed from {' and '.join(map(self.afr.copies.name_of, sorted(removed)))}"
                 report.healed.append(item)
                 told(item)
 
     async def settle(self, directory: Gfid, name: bytes, frees: bool = False) -> bool:
-        """Heal one name of a directory while a caller waits; an empty `name` means all of them. It is needed if copies
-        have different objects there, or if too few copies have the name. Contents follow in the background. False: it
-        cannot be done now. `frees`: the caller is about to change the name."""
+        """Heal one directory entry, or all if `name` is empty, while a caller waits.
+
+        This is needed if replicas have different objects at the name, or if too few have it. Contents follow in the
+        background. `frees` means that the caller is about to change the entry. Return False if nothing changed or the
+        heal is not possible now.
+        """
         return await self._settle(Run(), directory, name, frees)
 
     async def settle_way(self, directory: Gfid) -> None:
-        """The same for each name on the way to a directory, which a copy lacks."""
+        """Call `settle` for each component of the path to a directory that a replica lacks."""
         parent, call = ROOT_GFID, self.afr.copies.own_call()
         with suppress(OSError):
             for name in filter(None, (await path_of_directory(self.afr, directory)).split(b"/")):
@@ -891,8 +951,10 @@ class Crawler:
                 parent = (await lookup(self.afr, call, Loc(parent=parent, name=name), settled=True)).iatt.gfid
 
     async def settle_half_made(self, directories: Collection[Gfid], waits: bool = True) -> None:
-        """See `half_made`. A caller waits; contents follow in the background. Unless it `waits` for other clients,
-        directories that they have locked are left out."""
+        """Settle in-doubt entry operations while a caller waits. Contents follow in the background.
+
+        Unless `waits` is set, directories that other clients have locked are skipped.
+        """
         run = Run()
         with suppress(OSError), self._faults.as_errors("what a caller waits for"):
             marked = {*directories, *(await self.marked([UNDER_CHANGE]) or ())}
@@ -902,18 +964,23 @@ class Crawler:
         self.wake()
 
     async def heal_now(self, gfid: Gfid) -> None:
-        """Heal one object while a caller waits, without waiting for other heals. What cannot be done now stays pending,
-        and the contents of a directory's entries follow in the background."""
+        """Heal one object while a caller waits, without waiting for other heals.
+
+        What cannot be done now stays pending, and the contents of a directory's entries follow in the background.
+        """
         with suppress(OSError, NotNow, SplitBrain), self._faults.as_errors(gfid):
             await heal_object(Healing(self.afr, gfid, self.afr.copies.own_call()), untold)
         self.wake()
 
     async def settle_place(self, parent: Gfid, directory: Gfid) -> bool:
-        """The same for a directory that copies have at different places. Until it has one place, what a caller removes
-        at the old one would go from the new one, too. EIO: it takes a heal of everything."""
+        """Heal the location of a directory that replicas have in different places, while a caller waits.
+
+        Until it has one location, whatever a caller removes at the old one would also disappear from the new one.
+        Raises EIO if that takes a volume-wide heal.
+        """
         run = Run()
         changed = await self._settle(run, parent)
-        for _ in range(PLACING_ROUNDS):  # its new parent may have moved, too
+        for _ in range(PLACING_ROUNDS):  # its new parent may have moved too
             if directory not in without_place(run):
                 return changed
             unplaced, run.with_two_places, changed = sorted(without_place(run)), set(), True
@@ -949,8 +1016,10 @@ class Crawler:
                 self.wake()
 
     async def pending(self, on: Collection[int] | None = None) -> HealReport:
-        """What has to be healed, read from the marks. Nothing is changed. `on`: the children whose marks are read; by
-        default those that are up."""
+        """Report what needs healing according to the changelog counters, without changing anything.
+
+        `on` selects the children whose counters are read; the default is those online.
+        """
         report = HealReport()
         async for gfid, copies in marked_copies(self.afr, sorted(await self.candidates(False, on)), on):
             healing = Healing(self.afr, gfid, self.afr.copies.own_call())

@@ -1,7 +1,7 @@
-"""Files that a features/shard above has cut into blocks.
+"""Detection of files that a `features/shard` above has split into blocks.
 
-A mirror holds only the first block at the file's name. The others are named after its gfid, and may be in other
-mirrors. So a copy with another gfid would be the first block alone, and would look like a whole file.
+Only the first block is stored at the file's name. The others are named after its gfid and may be stored in other afrs.
+A duplicate with a new gfid would therefore have only the first block, yet look like a complete file.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ CANNOT_BE_KEPT = (
 
 
 async def has_more_blocks(healing: Healing, child: int, gfid: Gfid) -> bool:
-    """Is the file longer than what this copy holds under its gfid?"""
-    from volgraph.translators.features.shard.sizes import ASKED, SIZE_KEY, Size  # here: few heals get so far
+    """Return whether the sharded file is longer than what this replica stores under its gfid."""
+    from volgraph.translators.features.shard.sizes import ASKED, SIZE_KEY, Size  # lazy: rarely needed
 
     found = await healing.child(child).lookup(healing.call.with_xdata(ASKED), Loc(gfid))
     size = (found.xdata or {}).get(SIZE_KEY)

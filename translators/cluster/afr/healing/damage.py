@@ -1,14 +1,14 @@
-"""Objects that the disk of a copy finds damaged.
+"""Handling of objects that a replica's file system reports as damaged.
 
-A file system refuses every call about such an object, also to remove or replace it, until a person repairs it with
-fsck. Nobody knows what that leaves: the object as it was, an older state, a part of it, or nothing. So a damaged copy
-is neither a version nor a deletion:
+The file system refuses every call on such an object, even removal or replacement, until the operator runs fsck. The
+result of that is unpredictable: the intact object, an older state, a part of it, or nothing. So a damaged copy counts
+neither as a version nor as a deletion:
 
-- No other copy changes because of it, and nothing is taken away at its name.
-- The others blame it, for the object and for the name. So the heal after the repair looks at both, and copies them. If
-  it holds something else by then than the others did, that is kept beside. A copy that may be the newest one is blamed
-  only for the name (see `reads.damaged_copies`).
-- It keeps no other object from being healed. What is left of the disk may serve alone (see `missing_by_damage`).
+- No other copy changes because of it, and nothing is removed at its name.
+- The other replicas blame it for both the object and its directory entry, so the heal after the repair checks and
+  copies both. If it then holds something other than what the others had, that is saved as a conflict copy. A copy that
+  may be the newest is blamed only for the entry (see `may_be_newer`).
+- It does not keep other objects from being healed, and the rest of the disk may serve alone (see `lacks_only_damaged`).
 """
 
 from __future__ import annotations
@@ -26,14 +26,16 @@ from .healing import Healing
 
 
 async def note_damage(healing: Healing) -> None:
-    """Have the good copies blame the damaged ones for all that the object holds, if they do not yet. What is in a
-    damaged directory cannot be copied there either."""
+    """Make the good copies blame the damaged ones for every kind of change, unless they already do.
+
+    The objects in a damaged directory are noted as out of reach, since they cannot be copied there either.
+    """
     afr = healing.afr
     newer = await may_be_newer(afr, healing.gfid, healing.damaged - healing.found.keys(), healing.found)
     for witness, copy in sorted(healing.found.items()):
         values, missed = dict[str, bytes](), list[Missed]()
         for child in sorted(healing.damaged - {witness, *newer}):
-            cannot_list = child in healing.run.unreadable.get(healing.gfid, ())  # its attributes are well
+            cannot_list = child in healing.run.unreadable.get(healing.gfid, ())  # its attributes are intact
             all_kinds = (Kind.ENTRY,) if cannot_list else contents_of(copy.iatt)
             kinds = [kind for kind in all_kinds if not copy.record.pending[child][kind]]
             values |= afr.copies.keys.owed([child], kinds) if kinds else {}
@@ -50,8 +52,11 @@ async def note_damage(healing: Healing) -> None:
 
 
 async def blame_for_names(healing: Healing, damaged: Mapping[bytes, Collection[int]]) -> bool:
-    """Put on record which names of a directory are damaged, and where. All other names are equal by now, so the earlier
-    marks may be taken back afterwards. False: just this is on record already."""
+    """Journal which entries of a directory are damaged, and on which replicas.
+
+    All other entries are in sync by now, so the earlier counters may be cleared afterwards. Return False if exactly
+    this is journaled already.
+    """
     keys, on_record = healing.afr.copies.keys, await healing.on_record()
     wanted = {child: {name for name in damaged if child in damaged[name]} for child in healing.found}
     known = {child: {name for name, copies in on_record.items() if child in copies} for child in healing.found}
@@ -64,7 +69,7 @@ async def blame_for_names(healing: Healing, damaged: Mapping[bytes, Collection[i
     for child, names in sorted(wanted.items()):
         witnesses = sorted(healing.found.keys() - {child}) if names else []
         await forget(healing.afr, healing.call, healing.gfid, [child], witnesses)
-        # What stood there before the copy missed a change tells the next heal whether it is still the same.
+        # Keep the pre-images, from which the next heal can tell whether the entries are unchanged.
         stood = {name: on_record.get(name, {}).get(child, LACKED) for name in sorted(names)}
         told = [Missed(name, copy_tag(keys.pending[child]), each) for name, each in stood.items()]
         for witness in witnesses:

@@ -1,11 +1,11 @@
-"""Directories that wait for each other.
+"""Tie-break for rename cycles, in which directories wait for each other to be healed.
 
-The record says of each name what the volume has changed there. If two copies were used apart, these entries may
-contradict each other: each copy has moved the same object away, or each has moved one of two directories into the
-other. Then an object is at a wrong place on every copy, and no pass can mend anything.
+The change journal records what the volume changed at each name. If two replicas were used separately, their journals
+may contradict each other: both moved the same object away, or each moved one of two directories into the other. The
+object is then misplaced on every replica, and no pass can make progress.
 
-So one copy decides where these objects stand. It is the same copy for all directories: then none ends up inside itself.
-Nothing is removed for that, and what is in the way is kept beside.
+One replica, the leader, then decides where these objects belong. All directories use the same ranking of leaders, so
+that none ends up inside itself. Nothing is removed, and whatever is in the way is saved as a conflict copy.
 """
 
 from __future__ import annotations
@@ -23,26 +23,26 @@ from .whereabouts import stands
 
 
 def without_place(run: Run) -> set[Gfid]:
-    """The objects that the last pass could not put at one place."""
+    """Return the objects whose location the last pass could not settle."""
     return {gfid for _, gfid in run.strays} | run.with_two_places
 
 
 async def forget_those_that_have_left(afr: ReplicaSet, run: Run) -> None:
-    """Another heal may have moved an object that this one has found at a wrong place."""
+    """Forget the misplaced objects that have since been moved, for example by another heal."""
     for (child, gfid), place in list(run.strays.items()):
         if not await stands(afr.children[child], afr.copies.own_call(), place, gfid):
             del run.strays[child, gfid]
 
 
 async def homes_of(afr: ReplicaSet, run: Run, objects: Iterable[tuple[int, Gfid]]) -> set[Gfid]:
-    """The directories in which these children have these objects, and all directories above."""
+    """Return all ancestor directories of the given (child, gfid) pairs."""
     return {home for child, gfid in objects for home in await way_up(afr, run, child, gfid)}
 
 
 async def way_up(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> list[Gfid]:
-    """The directory in which the child has the object, and then those above it."""
+    """Return the ancestors of an object on one child, starting with its parent."""
     call, way = afr.copies.own_call(), list[Gfid]()
-    with suppress(OSError):  # the child does not have it, or the next heal looks again
+    with suppress(OSError):  # the child lacks it, or the next heal retries
         while gfid != ROOT_GFID:
             gfid = (await run.whereabouts.find(afr.children[child], call, gfid)).parent
             way.append(gfid)
@@ -50,10 +50,10 @@ async def way_up(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> list[Gfid
 
 
 async def is_below(afr: ReplicaSet, run: Run, gfid: Gfid, names: Collection[tuple[Gfid, bytes]]) -> bool:
-    """Does any copy have the object at one of these names, or below it? Each name is given with its directory."""
+    """Return whether any replica has the object at or below one of these (directory, name) pairs."""
     for child in sorted(afr.copies.up):
         here = gfid
-        with suppress(OSError):  # the child does not have it, or the next heal looks again
+        with suppress(OSError):  # the child lacks it, or the next heal retries
             while here != ROOT_GFID:
                 place = await run.whereabouts.find(afr.children[child], afr.copies.own_call(), here)
                 if (place.parent, place.name) in names:
@@ -63,7 +63,10 @@ async def is_below(afr: ReplicaSet, run: Run, gfid: Gfid, names: Collection[tupl
 
 
 async def choose_leaders(afr: ReplicaSet, run: Run, gfids: Collection[Gfid]) -> bool:
-    """Say for these objects which copy decides. False: that was said before, and has not helped."""
+    """Choose the replica that decides the location of each object.
+
+    Return False if there was none left to choose, which means that the earlier choices did not help.
+    """
     copies = {gfid: await _copies_of(afr, gfid) for gfid in sorted(gfids) if gfid not in run.leaders}
     copies = {gfid: having for gfid, having in copies.items() if having}
     directories = {gfid: having for gfid, having in copies.items() if next(iter(having.values())).is_dir}
@@ -71,7 +74,7 @@ async def choose_leaders(afr: ReplicaSet, run: Run, gfids: Collection[Gfid]) -> 
         run.ranks = _ranked(afr, run, directories)
     for gfid, having in copies.items():
         ranks = run.ranks if gfid in directories else _ranked(afr, run, {gfid: having})
-        if gfid not in directories:  # a copy still has a file that a person has moved out of its brick
+        if gfid not in directories:  # a file that was moved out of a brick is still found by its gfid
             having = {child: having[child] for child in having if await _has_name(afr, run, child, gfid)} or having
         leader = run.leaders[gfid] = next(child for child in ranks if child in having)
         run.strays.pop((leader, gfid), None)
@@ -88,8 +91,10 @@ async def _copies_of(afr: ReplicaSet, gfid: Gfid) -> dict[int, Iatt]:
 
 
 def _ranked(afr: ReplicaSet, run: Run, objects: dict[Gfid, dict[int, Iatt]]) -> list[int]:
-    """All children, the best one first: the one that the policy names; a complete one; the one with the latest change
-    of these objects. What a heal has hidden does not count, as that was its latest change."""
+    """Rank all children: first the one that the policy names, then complete ones, then by latest ctime of `objects`.
+
+    Parked objects do not count, because the heal's own rename was their latest change.
+    """
 
     def merit(child: int) -> tuple[bool, bool, int]:
         shown = [gfid for gfid in objects if not run.strays.get((child, gfid), Loc()).name.startswith(ASIDE)]

@@ -1,15 +1,17 @@
-"""Small files that copies lack, copied from brick to brick where all copies are disks of this process.
+"""Direct brick-to-brick copy of missing small files, used when all replicas are local disks of this process.
 
-1. Read a file, and build its new copies, within one step of the event loop: so it needs no lock against changes. The
-   new copies have no name yet, and say that they are not complete. Lock the file against other healers.
-2. A brick that keeps marks apart from its files syncs them. Else a loss of power could keep a name and lose the mark.
-3. Give the copies their name.
-4. Sync them, for a whole batch. Then take back the marks that were read, and that of step 1. Sync that.
+1. Read a file and build its new copies within one step of the event loop, so that no lock against clients is needed.
+   The new copies have no name yet and are flagged as partial. Lock the file against other healers.
+2. A brick that stores counters separately from its files syncs them. Otherwise a power loss could keep a name and lose
+   the flag.
+3. Give the copies their names.
+4. Sync them, once per batch. Then clear the counters that were read and the flag of step 1, and sync again.
 
-From step 1 on a client may change the file. What a copy misses then adds to its blame, and so stays on record.
+Clients may change the file at any time after step 1. A change that a copy misses then adds to its blame, and so stays
+pending.
 
-Only the simplest case is taken: the file is not locked, and its marks blame no other copies than those that lack it.
-Any other file, and each that meets an error, is left to `missing_files`.
+Only the simplest case is handled: the file is not locked, and its counters blame only replicas that lack it. Any other
+file, and any that hits an error, is left to `MissingFiles`.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ from .simple_files import BYTES_MAX, may_have_holes
 from .small_files import ADD, AT_ONCE, BATCH_MAX, say_it_is_ours
 
 SYNCED_MIN = 8
-"""Fewer files are not worth the sync of step 2. They are filled later, together with those of other directories."""
+"""Fewer files are not worth the sync of step 2. They are filled later, along with those of other directories."""
 
 
 @define
@@ -48,7 +50,7 @@ class CopiedFile(HealedFile):
 
     place: Loc
     marks: dict[int, Mapping[str, bytes]]
-    """By child, those that the heal takes back."""
+    """By child, the counters that the heal will clear."""
     nameless: dict[int, os.stat_result]
     """The new copies that have no name yet."""
     is_built: bool = False
@@ -56,23 +58,23 @@ class CopiedFile(HealedFile):
 
 @define(eq=False)
 class DiskToDisk:
-    """The missing files of one directory. Its names must be locked."""
+    """Copies the missing files of one directory, whose entries must be locked."""
 
     afr: ReplicaSet
     run: Run
     files: list[CopiedFile] = field(init=False, factory=list)
-    """The files that have their names, and are not synced yet."""
+    """The files that have their names but are not synced yet."""
     healed: list[HealedFile] = field(init=False, factory=list)
-    """The files that are equal on all copies now."""
+    """The files that are now in sync on all replicas."""
     begun: set[Gfid] = field(init=False, factory=set)
-    """The files that were made on any child, healed or not."""
+    """The files that were created on any child, whether healed or not."""
     _nodes: list[Posix] = field(init=False)
     _locked: list[tuple[Posix, Gfid]] = field(init=False, factory=list)
     _call: Call = field(init=False)
     _lock: Lock = field(init=False)
-    """Keeps other healers from a file. All files share it."""
+    """The lock against other healers, shared by all files."""
     _began: int = field(init=False)
-    """The value of `Copies.generation` at the beginning."""
+    """The membership epoch (`Copies.generation`) at the start."""
 
     def __attrs_post_init__(self) -> None:
         self._nodes = [node for node in self.afr.children if isinstance(node, Posix) and node.gathers_syncs]
@@ -81,8 +83,11 @@ class DiskToDisk:
         self._began = self.afr.copies.generation
 
     def _bricks(self) -> list[Brick]:
-        """Those of all children, to be used before the next await. None at all if one is of another kind, or a child
-        went or came: it may have lost its power, and with it what was written."""
+        """Return the bricks of all children, valid until the next await.
+
+        The list is empty if a child is of another kind, or if membership has changed: a child may have lost power, and
+        with it what was written.
+        """
         afr = self.afr
         bricks = [brick for node in self._nodes if (brick := node.plain_brick) is not None]
         is_usual = afr.copies.generation == self._began and not afr.laggards.fenced and not afr.copies.keys.arbiters
@@ -91,7 +96,7 @@ class DiskToDisk:
     # --- copying -----------------------------------------------------------------------------------------------------
 
     async def make(self, files: Iterable[MissingFile]) -> set[tuple[bytes, int]]:
-        """Returns the names that were made, with the child."""
+        """Create the missing files. Return the (name, child) pairs that were created."""
         made, left = set[tuple[bytes, int]](), iter(files)
         while (bricks := self._bricks()) and (some := list(islice(left, AT_ONCE))):
             lacking = {child for each in some for child in each.lacked_by}
@@ -105,7 +110,7 @@ class DiskToDisk:
         return made
 
     async def _make(self, bricks: list[Brick], some: list[MissingFile], apart: set[int]) -> set[tuple[bytes, int]]:
-        """Steps 1 to 3. The children `apart` need step 2."""
+        """Run steps 1 to 3. The children in `apart` need step 2."""
         files, made = list[CopiedFile](), set[tuple[bytes, int]]()
         try:
             for missing in some:
@@ -127,7 +132,7 @@ class DiskToDisk:
         return made
 
     def _build(self, bricks: list[Brick], missing: MissingFile, files: list[CopiedFile]) -> None:
-        """Step 1, if the file is a simple case. It is then added to the `files`."""
+        """Run step 1 and append the file to `files`, if it is a simple case."""
         gfid, sinks, keys = missing.gfid, missing.lacked_by, self.afr.copies.keys
         marks: dict[int, Mapping[str, bytes]] = {}
         first = None
@@ -158,7 +163,7 @@ class DiskToDisk:
         self.run.pace.went_through(len(first.contents))
 
     def _name(self, bricks: list[Brick], file: CopiedFile, made: set[tuple[bytes, int]], has_waited: bool) -> None:
-        """Step 3."""
+        """Run step 3."""
         if not file.is_built:
             return
         for child, st in list(file.nameless.items()):
@@ -171,7 +176,10 @@ class DiskToDisk:
         self.files.append(file)
 
     def _blame_of(self, file: StoredFile, sinks: Collection[int]) -> Mapping[str, bytes] | None:
-        """The marks by which a copy blames the `sinks`. None: it has other marks, or xattrs that are not a user's."""
+        """Return the counters with which a copy blames the `sinks`.
+
+        Return None if it has any other counters, or xattrs outside the `user.` namespace.
+        """
         keys, marks = self.afr.copies.keys, {}
         for key, value in file.xattrs.items():
             if key not in keys.asked:
@@ -184,10 +192,10 @@ class DiskToDisk:
                 marks[key] = value
         return marks
 
-    # --- absolving ---------------------------------------------------------------------------------------------------
+    # --- clearing counters -------------------------------------------------------------------------------------------
 
     async def end(self) -> None:
-        """Step 4. What is not healed by then stays marked, for the heal of the file itself."""
+        """Run step 4. A file that is not healed by then keeps its counters and is healed individually."""
         healed, sinks = list[CopiedFile](), {child for file in self.files for child in file.sinks}
         if await self._synced(sinks, GATHERED_SYNC_KEY) and (bricks := self._bricks()):
             healed = await self._take_back(bricks)
@@ -197,8 +205,11 @@ class DiskToDisk:
         await self.unlock_all()
 
     async def _take_back(self, bricks: list[Brick]) -> list[CopiedFile]:
-        """Returns the files that have no mark left. The blame goes first: a new copy that is blamed must still say that
-        a heal has made it, or its bytes would count as a person's."""
+        """Clear the counters, and return the files for which that succeeded everywhere.
+
+        Blame is cleared first. A new copy that is still blamed must keep its created-by-heal flag, or its data would
+        count as an out-of-band edit.
+        """
         failed = set[Gfid]()
         for file in self.files:
             self.afr.copies.ask_again(file.gfid)
@@ -211,8 +222,11 @@ class DiskToDisk:
         return [file for file in self.files if file.gfid not in failed]
 
     async def _take_back_on(self, child: int, brick: Brick, files: list[CopiedFile]) -> set[Gfid]:
-        """Returns those that have met an error. If a client has changed a file meanwhile, only what was read is
-        subtracted. These bricks answer at once."""
+        """Clear the counters on one child, and return the files that hit an error.
+
+        If a client has changed a file meanwhile, only the values that were read are subtracted. These bricks reply
+        without suspending.
+        """
         as_read = {file.gfid: file.marks[child] for file in files if stored_files.is_as_read(brick, file.gfid)}
         failed = set[Gfid]()
         try:
@@ -231,12 +245,12 @@ class DiskToDisk:
         values = {key: taken_back(unpacked(value)) for key, value in file.marks[child].items()}
         left = (await self._nodes[child].xattrop(self._call, Loc(file.gfid), ADD, values)).values
         if child in file.sources and any(unpacked(value)[Kind.DATA] for value in left.values()):
-            answers = Answers[Any]()  # else the next heal would take the bytes of the new copies for a person's
+            answers = Answers[Any]()  # or the next heal would take the new copies for out-of-band edits
             say_it_is_ours(self.afr, self._call, file.gfid, file.sources, file.sinks, answers)
             await answers.all()
 
     async def _synced(self, children: Collection[int], key: str) -> bool:
-        """With either key, one fsync serves all files of a brick."""
+        """Sync these children and return whether all succeeded. With either `key`, one fsync covers a whole brick."""
         if not children or not self.afr.ensure_durability:
             return True
         nodes = [self._nodes[child] for child in sorted(children)]
@@ -244,7 +258,7 @@ class DiskToDisk:
         return all(each.ok for each in await self.afr.laggards.gather(answers, self.afr.copies.up))
 
     async def unlock_all(self) -> None:
-        """It never waits, so a cancellation leaves no lock."""
+        """Release all locks. This never suspends, so cancellation cannot leak one."""
         bricks = [brick for node in self._nodes if (brick := node.plain_brick) is not None]
         for node, gfid in self._locked:
             for brick in bricks:

@@ -1,18 +1,18 @@
-"""Files that a person or a program has edited on a disk itself, past the volume. If only one copy was edited, the
-others get the edit.
+"""Propagation of out-of-band edits: changes made directly on one disk, bypassing the volume.
 
-Each brick remembers how its copy looked when all copies were last known to be equal (graph/last_equal.py). A heal that
-compares a file writes that down, and so does one that has followed an edit. Ordinary writes do not. So after a change
-through the volume no copy fits what is remembered, and two different copies are a conflict again.
+Each brick stores a baseline (`LAST_EQUAL_KEY`): the state of its copy when all copies were last known to be equal. A
+heal writes the baseline when it has compared a file or propagated an edit. Ordinary writes do not, so after a change
+through the volume no copy matches its baseline, and two differing copies are a split-brain again.
 
-An edit is followed only if all of this holds. Otherwise a restored backup would overwrite the work of today:
+An edit is propagated only if all of the following hold. Otherwise a restored backup would overwrite current work.
 
-1. Every other copy is as it was then: size, time and bytes. All bricks remember the same comparison.
-2. The edited copy has a later time. With an earlier one it was restored.
-3. No copy is an older state of itself, or incomplete. The afr reads no such copy; see `children`.
-4. No program is still writing: the copy looks the same two seconds after the last write.
-5. It is not one of very many (see `counted_edits`).
-6. It is not just the first blocks of the old file. `cp` leaves that of a file that a dying disk cannot read to its end.
+1. Every other copy matches its baseline in size, mtime and contents, and all baselines come from the same comparison.
+2. The edited copy has a later mtime. An earlier one means that it was restored.
+3. No replica is rolled back or incomplete. The afr does not read such replicas.
+4. Nothing is still writing: the copy is unchanged two seconds after the last write.
+5. It is not one of very many edits (see `CountedEdits`).
+6. It is not merely the first blocks of the old file, which is what `cp` leaves when a failing disk cannot be read to
+   the end.
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ SECTOR_BYTES = 512
 
 
 async def states_of(healing: Healing) -> Mapping[int, CopyState]:
-    """What each brick says of its copy of a file. Empty: not every copy is here, or a brick keeps no such record."""
+    """Return the current state and baseline of a file on each brick.
+
+    The result is empty if a replica is missing or a brick does not support baselines.
+    """
     if not healing.run.bricks_remember or healing.away or healing.afr.copies.left_out:
         return {}
     answers = await healing.on_each(healing.copies, Translator.getxattr, healing.call, healing.loc, LAST_EQUAL_KEY)
@@ -45,11 +48,13 @@ async def states_of(healing: Healing) -> Mapping[int, CopyState]:
 
 
 async def remember(healing: Healing, states: Mapping[int, CopyState], checksum: bytes) -> None:
-    """Let the bricks remember that all copies hold bytes of this checksum. The `states` are of the time before these
-    were read: a brick refuses if its copy has changed since."""
+    """Store a baseline with this checksum on every brick.
+
+    `states` must have been read before the contents were: a brick refuses if its copy has changed since.
+    """
     rows = _rows_of_one_time(states)
     if not healing.followed and rows and all(_fits(states[child]) for child in rows):
-        return  # this is known already
+        return  # the baseline is current
     now, answers = healing.afr.seams.clock.time_ns(), Answers[Acknowledged]()
     call = healing.call.with_xdata({BYPASS_KEY: 1}) if healing.afr.is_inner else healing.call
     for child, state in sorted(states.items()):
@@ -59,12 +64,13 @@ async def remember(healing: Healing, states: Mapping[int, CopyState], checksum: 
 
 
 async def was_on_all_copies(healing: Healing, child: int) -> bool:
-    """Does a copy hold the bytes that all copies had when they were last known to be equal? Then the volume has changed
-    them since, and no person has written them. Not if the other copy still has the time of then: its disk may have
-    damaged it, and these may be the last good bytes.
+    """Return whether a copy holds the contents of the baseline, and so was not edited out of band.
 
-    Only the other copies are asked. An older disk may be the right one here by the word of a person: what the copy
-    itself remembers may be a later time, and its bytes the only ones of that time.
+    The volume has then changed the file since. Return False if the other copy still has the baseline's mtime: its disk
+    may have corrupted it, and these may be the last good contents.
+
+    Only the baselines of the other replicas are used. The operator may have declared an older disk to be the good one.
+    This copy's own baseline may then be from a later time, and its contents the only ones left from that time.
     """
     for witness in sorted(healing.copies.keys() - {child}):
         answers = await healing.on_each([witness], Translator.getxattr, healing.call, healing.loc, LAST_EQUAL_KEY)
@@ -79,31 +85,34 @@ async def was_on_all_copies(healing: Healing, child: int) -> bool:
 
 
 def _rows_of_one_time(states: Mapping[int, CopyState]) -> Mapping[int, Equality]:
-    """What each brick remembers, if all of them remember the same comparison. Else empty."""
+    """Return the baseline of each brick if all come from the same comparison, and an empty mapping otherwise."""
     rows = {child: state.last for child, state in states.items() if state.last is not None}
     same = len(rows) == len(states) and len({(row.compared_ns, row.checksum) for row in rows.values()}) == 1
     return rows if same else {}
 
 
 async def _states_to_judge_by(healing: Healing) -> Mapping[int, CopyState]:
-    """As `states_of`. Also empty if a copy is incomplete, or has lost its power: what it holds may be no edit, but an
-    older state."""
+    """Return `states_of`, or nothing while a replica is resyncing or unclean.
+
+    What such a replica holds may be an older state rather than an edit.
+    """
     return {} if healing.afr.copies.unfilled or healing.afr.suspects.children else await states_of(healing)
 
 
 def _fits(state: CopyState) -> bool:
-    """Is the copy untouched since all were equal?"""
+    """Return whether the copy is untouched since its baseline."""
     return state.last is not None and state.last.rested and state.look == state.last.look
 
 
 async def copies_that_count(
     healing: Healing, groups: Sequence[frozenset[int]], reads: bool = True
 ) -> frozenset[int] | None:
-    """Which copies of a file are right if they differ. Each of the `groups` holds copies that are alike. `reads` False:
-    a caller waits, so the file is not read.
+    """Use the baselines to choose the sources among differing copies of a file.
 
-    None: nothing is remembered of this file. Empty: a person decides. `healing.because` says why. NotNow: all edits are
-    counted first.
+    `groups` partitions the copies by contents. If `reads` is False, a caller is waiting and the file is not read.
+
+    Return None if the baselines give no answer, and an empty set if the operator must decide; `healing.because` then
+    has the reason. Raises NotNow until all edits have been counted.
     """
     states = await _states_to_judge_by(healing)
     rows = _rows_of_one_time(states)
@@ -143,7 +152,10 @@ async def _objection(
     rows: Mapping[int, Equality],
     groups: Sequence[frozenset[int]],
 ) -> str:
-    """What speaks against following the `changed` copies, for people. Empty: nothing does. NotNow: as above."""
+    """Return the reason not to propagate the `changed` copies, or "" if there is none.
+
+    Raises NotNow until all edits have been counted.
+    """
     names = healing.names(sorted(changed))
     if not any(group.issuperset(changed) for group in groups):
         return f"edited in different ways on {names}"
@@ -160,7 +172,7 @@ async def _objection(
 
 
 async def _has_rested(healing: Healing, before: Mapping[int, CopyState]) -> bool:
-    """Wait until the last write is two seconds ago. False: there was another one."""
+    """Wait until two seconds have passed since the last write. Return False if there was another write."""
     left = max(REST_NS - (state.now_ns - state.look.mtime_ns) for state in before.values())
     if left <= 0:
         return True
@@ -170,7 +182,7 @@ async def _has_rested(healing: Healing, before: Mapping[int, CopyState]) -> bool
 
 
 def _are_too_many(healing: Healing, states: Mapping[int, CopyState], how: str) -> bool:
-    """Count one more edit. NotNow: none is followed before all are counted."""
+    """Count this edit, and return whether there are too many. Raises NotNow until all have been counted."""
     edits = healing.run.edits
     edits.files.add(healing.gfid)
     if edits.counting:
@@ -179,7 +191,10 @@ def _are_too_many(healing: Healing, states: Mapping[int, CopyState], how: str) -
 
 
 async def access_that_counts(healing: Healing) -> frozenset[int] | None:
-    """Which copies are right if they differ in mode or owner alone. None: a person decides. NotNow: as above."""
+    """Use the baselines to choose the sources among copies that differ only in mode or owner.
+
+    Return None if the operator must decide. Raises NotNow until all edits have been counted.
+    """
     states = await _states_to_judge_by(healing)
     rows = _rows_of_one_time(states)
     changed = frozenset(child for child, row in rows.items() if states[child].look.access != row.look.access)

@@ -1,11 +1,11 @@
-"""Comparing copies that bear no marks, and putting the difference on record.
+"""Comparison of copies that have no changelog counters, and journaling of the differences found.
 
-Such copies differ if a person has changed one of them, or if a disk has.
+Such copies differ after an out-of-band edit or disk corruption. The rules are:
 
-1. It is remembered that the copies were equal, and only one has changed since: it is right (see `edits`).
-2. One copy has all that the others have, and more: it is right. The others were still being copied. Not if one
-   of them has other users: these may have shortened the file.
-3. Each copy has something that another one lacks: a conflict, which a person decides.
+1. There is a baseline, and only one copy has changed since: that copy is the source (see `copies_that_count`).
+2. The other copies are prefixes of one copy: it is the source, since the others were still being copied. This does not
+   apply if a shorter copy is on a shared replica, whose other clients may have truncated the file.
+3. Each copy has data that another lacks: a split-brain, which the operator resolves.
 """
 
 from __future__ import annotations
@@ -38,20 +38,21 @@ from .resolving import Undecided
 from .unreadable import CANNOT_READ, unreadable_copies
 
 PAUSE_SHARE = 0.2
-"""The pause after each piece, as a share of the time that it took to read the piece."""
+"""The pause after each block, as a fraction of the time taken to read it."""
 END_BYTES = 64 << 10
-"""So much of each end of a file is read to see whether two files of one size and time are copies of each other."""
+"""How much of each end is read to check that two files of equal size and mtime are copies of each other."""
 TICKS_NS = (1, 100, 1000, 10**7, 10**9, SAME_TIME_NS)
-"""File systems and programs that copy files round a time to one of these."""
+"""The granularities to which file systems and copy tools round timestamps."""
 
 
 async def examine_contents(healing: Healing, quick: bool = False) -> None:
-    """Compare the bytes of a file. Its lock must be held, because one copy is longer than the others for a moment
-    during every write.
+    """Compare the contents of a file, and blame the copies that differ.
 
-    `quick` is for a caller that waits. Then files of equal size and time count as equal; if they have only just got one
-    gfid, `_seem_copied` has to agree, and they are flagged as unverified. Long files of different sizes are not read:
-    if the bricks remember nothing of them, the shorter ones are blamed, and the heal reads them later.
+    The file must be locked, because one copy is briefly longer than the others during a write.
+
+    `quick` is for a waiting caller. Files of equal size and mtime then count as equal; if they have only just been
+    given a common gfid, `_seem_copied` must agree, and they are flagged as unverified. Large files of different sizes
+    are not read: without a baseline the shorter ones are blamed, and the heal reads them later.
     """
     iatts = {child: copy.iatt for child, copy in healing.copies.items()}
     if len(iatts) < 2 or healing.marked(Kind.DATA):
@@ -67,7 +68,7 @@ async def examine_contents(healing: Healing, quick: bool = False) -> None:
     if quick and shorter and min(iatt.size for iatt in iatts.values()) > QUICK_BYTES_MAX:
         right = await copies_that_count(healing, [frozenset((child,)) for child in iatts], reads=False)
         if right is None and shorter.isdisjoint(healing.afr.choice.shared):
-            # Most likely the file is still being copied. If not, the heal will find that out, and keep both versions.
+            # The file is probably still being copied. If not, the heal will notice and keep both versions.
             await _blame(healing, iatts.keys() - shorter, shorter, NOTHING)
             return
     else:
@@ -75,7 +76,7 @@ async def examine_contents(healing: Healing, quick: bool = False) -> None:
             compared = await compare_bytes(healing.afr, healing.call, iatts)
         except OSError as error:
             unreadable = await unreadable_copies(healing, error)
-            if not _seem_alike(iatts):  # it may hold a newer version, of which a part can still be read
+            if not _seem_alike(iatts):  # it may be a newer version that is still partly readable
                 raise fail(error.errno or errno.EIO, f"not read on {healing.names(unreadable)}") from error
             await _blame(healing, iatts.keys() - unreadable, unreadable, ours(healing.gfid))
             healing.because = f"{healing.names(unreadable)} could not read it: look at that disk"
@@ -103,9 +104,11 @@ async def mark_verified(healing: Healing) -> None:
 
 
 async def contents_seem_alike(healing: Healing) -> bool:
-    """Compare the bytes piece by piece, without a lock, so that clients can go on writing. A pause after each piece
-    leaves the disks to them. A piece that differs is compared again under the lock, because one copy may just have been
-    written before the others. If no piece differs, the bricks remember that."""
+    """Compare the contents block by block without a lock, so that clients can keep writing.
+
+    A pause after each block leaves the disks to them. A block that differs is compared again under the lock, because a
+    write may have reached one copy before the others. If no block differs, a new baseline is stored.
+    """
     try:
         return await _pieces_seem_alike(healing)
     except OSError as error:
@@ -152,25 +155,32 @@ async def _was_read_to_the_end(healing: Healing, states: Mapping[int, CopyState]
 
 
 async def _blame(healing: Healing, good: Collection[int], others: Collection[int], stood: Stood) -> None:
-    """Let the good copies blame the others for the bytes. `stood` is put on record for these: after `ours` the heal
-    overwrites them, after `NOTHING` it compares them first."""
+    """Make the `good` copies blame the `others` for data, with the pre-image `stood`.
+
+    With `ours` the heal overwrites the others; with `NOTHING` it compares them first.
+    """
     missed = [Missed(b"", copy_tag(healing.afr.copies.keys.pending[child]), stood) for child in others]
     for witness in sorted(good):
         await healing.add(witness, healing.loc, healing.afr.copies.keys.owed(others, [Kind.DATA]), missed)
     await healing.inspect()
-    healing.require_all()  # a program may have removed the object since
+    healing.require_all()  # a client may have removed the object meanwhile
     healing.afr.copies.missed(healing.gfid, others)
 
 
 def was_changed_by_others(healing: Healing) -> bool:
-    """Do the copies of a file differ in size or time, of which one has other users? These leave no marks."""
+    """Return whether copies of a file differ in size or mtime while one is on a shared replica.
+
+    The other clients of that replica leave no changelog counters.
+    """
     files = {child: copy.iatt for child, copy in healing.copies.items() if copy.iatt.is_file}
     return not healing.afr.choice.shared.isdisjoint(files) and not healing.stand_ins and not _seem_alike(files)
 
 
 def may_hide_an_edit(healing: Healing) -> bool:
-    """Has a copy of a file a later time than a good one, though it has missed only changes of attributes? A person may
-    have written it. The heal would give it the old time, and nothing would show the edit any more."""
+    """Return whether a copy that missed only metadata changes has a later mtime than the good copies.
+
+    It may have been edited out of band. The heal would reset its mtime, and nothing would reveal the edit any more.
+    """
     if healing.stand_ins or healing.marked(Kind.DATA):
         return False
     times = {child: copy.iatt.mtime_ns for child, copy in healing.found.items() if copy.iatt.is_file}
@@ -185,8 +195,10 @@ def _seem_alike(iatts: Mapping[int, Iatt]) -> bool:
 
 
 async def _seem_copied(healing: Healing, iatts: Mapping[int, Iatt]) -> bool:
-    """Do files of one size look as `cp -a` leaves them: with one time, and equal at both ends? The rest is not read, or
-    the first listing of two full disks would read all that is on them."""
+    """Return whether files of equal size look like the result of `cp -a`: the same mtime, and equal at both ends.
+
+    The rest is not read, or the first listing of two full disks would read everything on them.
+    """
     first = iatts[min(iatts)]
     if not all(_is_one_time(first.mtime_ns, iatt.mtime_ns) for iatt in iatts.values()):
         return False
@@ -199,22 +211,25 @@ async def _seem_copied(healing: Healing, iatts: Mapping[int, Iatt]) -> bool:
 
 
 def _is_one_time(one: int, two: int) -> bool:
-    """Are two times equal, or is one the other, rounded?"""
+    """Return whether two timestamps are equal, or one is a rounded form of the other."""
     return any(abs(one - two) < tick and 0 in (one % tick, two % tick) for tick in TICKS_NS)
 
 
 async def mark_conflict(healing: Healing) -> None:
-    """Let every copy blame every other one. Then none is read, written or healed until a person decides. That holds
-    even if a copy comes back that knows better, because what the others hold is the work of a person."""
+    """Put a file into split-brain by making every copy blame all others.
+
+    No copy is then read, written or healed until the operator decides. That holds even if a more recent replica
+    returns, because what the others hold was written out of band.
+    """
     for child in sorted(healing.copies):
         await owe_contents(healing.afr, healing.call, healing.gfid, child, healing.copies, [Kind.DATA])
     await healing.inspect()
-    healing.require_all()  # a program may have removed the object since
+    healing.require_all()  # a client may have removed the object meanwhile
     healing.afr.copies.missed(healing.gfid, healing.copies)
 
 
 async def seem_alike(healing: Healing, kind: Kind) -> bool:
-    """Are the copies equal, as far as can be seen without a lock? False: they have to be compared under it."""
+    """Return whether the copies look equal without a lock. If not, they must be compared under the lock."""
     if kind is Kind.DATA:
         return await contents_seem_alike(healing)
     return kind is Kind.METADATA and _attributes_seem_alike(healing)
@@ -232,9 +247,11 @@ def _has_time_of_writes(healing: Healing, child: int) -> bool:
 
 
 async def examine_target(healing: Healing, found: Callable[[Gfid], None]) -> None:
-    """Compare the targets of a symlink's copies. If they differ, those on complete disks are right, if they agree: a
-    disk that is being filled may have come with old ones. Otherwise the policy chooses. SplitBrain: there is no policy,
-    or it cannot tell."""
+    """Compare the targets of a symlink, and repair those that differ.
+
+    The replicas that are not resyncing win if they agree, since a resyncing disk may have come with old symlinks.
+    Otherwise the policy chooses. Raises SplitBrain if there is no policy or it cannot decide.
+    """
     copies = sorted(healing.copies)
     if len(copies) < 2 or not healing.copies[copies[0]].iatt.is_symlink:
         return
@@ -248,16 +265,17 @@ async def examine_target(healing: Healing, found: Callable[[Gfid], None]) -> Non
         for child in sorted(healing.copies.keys() - right):
             found(await replace_symlink(healing, child, target_on[min(right)], healing.policy.discard))
         await healing.inspect()
-        healing.require_all()  # a program may have removed the object since
+        healing.require_all()  # a client may have removed the object meanwhile
 
 
 async def examine_attributes(healing: Healing) -> None:
     """Compare the attributes of all copies.
 
-    1. Some copies only lack what translators keep on the object: the others are right.
-    2. Owner, mode or extended attributes differ otherwise: the policy chooses. SplitBrain: there is no policy, or it
-       cannot tell. Then the object stays as it is, and can still be read and written.
-    3. Only the times differ: the oldest is right, as a newer one tells when the copy was made.
+    1. Some copies only lack translator xattrs: the others are the sources.
+    2. Owner, mode or xattrs differ in another way: the baseline may show which copy was changed, or else the policy
+       chooses. Raises SplitBrain if there is no policy or it cannot decide. The object then stays as it is, and can
+       still be read and written.
+    3. Only the mtimes differ: the oldest wins, since a newer one is the time at which the file was copied.
     """
     copies = healing.copies
     if len(copies) < 2 or healing.marked(Kind.METADATA):
@@ -277,15 +295,17 @@ async def examine_attributes(healing: Healing) -> None:
 
 
 def _with_all_notes(healing: Healing, groups: Sequence[frozenset[int]]) -> frozenset[int] | None:
-    """The copies of which the others only lack notes of translators. None: there are no such copies."""
+    """Return the group from which the others differ only by lacking translator xattrs, or None."""
     seen = {child: Seen(copy.iatt, healing.xattrs[child]) for child, copy in healing.copies.items()}
     firsts = [seen[min(group)] for group in groups]
     return next((group for group in groups if has_all(healing.afr.copies.keys, seen[min(group)], firsts)), None)
 
 
 async def _changed_access(healing: Healing) -> frozenset[int] | None:
-    """The copies whose mode or owner was changed on the disk itself, if the attributes differ in nothing else. None:
-    they do, or it is not known which copy was changed."""
+    """Return the copies whose mode or owner was changed out of band.
+
+    Return None if other attributes differ too, or if it is not known which copy was changed.
+    """
     copies, first = sorted(healing.copies), min(healing.copies)
     if healing.right or healing.resolving or not healing.copies[first].iatt.is_file:
         return None
@@ -295,10 +315,12 @@ async def _changed_access(healing: Healing) -> frozenset[int] | None:
 
 
 def choose(healing: Healing, groups: Sequence[frozenset[int]], why: str) -> frozenset[int]:
-    """The copies that the policy chooses. Each of the `groups` holds copies that are alike. `why` says what differs.
-    SplitBrain: there is no policy, or it cannot tell."""
+    """Return the group of identical copies that the policy chooses.
+
+    `why` describes the difference. Raises SplitBrain if there is no policy or it cannot decide.
+    """
     iatts = {child: copy.iatt for child, copy in healing.copies.items()}
-    if healing.right:  # chosen for another difference: a version is chosen as a whole
+    if healing.right:  # already chosen for another difference; a version wins as a whole
         right = next((group for group in groups if group & healing.right), None)
         if right is None:
             raise NotNow(f"{healing.names(sorted(healing.right))} must be up first")
@@ -326,13 +348,13 @@ def latest_of_equal_directories(healing: Healing) -> frozenset[int] | None:
 
 
 def other_attributes(healing: Healing) -> str:
-    """How the attributes of the copies differ, for people."""
+    """Describe how the attributes of the copies differ."""
     groups = _groups_of_equals(healing)
     return _difference(healing, min(groups[0]), min(groups[1])) if len(groups) > 1 else "the attributes differ"
 
 
 def _groups_of_equals(healing: Healing) -> Sequence[frozenset[int]]:
-    """The copies in groups of equal attributes, that of the first child first."""
+    """Group the copies by equal attributes. The group of the first child comes first."""
     groups: list[set[int]] = []
     for child in sorted(healing.copies):
         group = next((group for group in groups if not _difference(healing, min(group), child)), None)
@@ -344,14 +366,14 @@ def _groups_of_equals(healing: Healing) -> Sequence[frozenset[int]]:
 
 
 def _difference(healing: Healing, one: int, two: int) -> str:
-    """The first difference between the attributes of two copies, for people. Empty: there is none."""
+    """Describe the first difference between the attributes of two copies. Return "" if there is none."""
     a, b = healing.copies[one].iatt, healing.copies[two].iatt
     first, second = healing.name(one), healing.name(two)
     return difference(first, a, second, b) or _other_difference(healing, one, two)
 
 
 def _other_difference(healing: Healing, one: int, two: int) -> str:
-    """The same without owner and mode."""
+    """Like `_difference`, but ignore owner and mode."""
     a, b = healing.copies[one].iatt, healing.copies[two].iatt
     first, second = healing.name(one), healing.name(two)
     if device(a) != device(b):

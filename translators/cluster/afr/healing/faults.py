@@ -1,8 +1,8 @@
-"""Faults of the healer itself: exceptions that it does not expect.
+"""Containment of unexpected exceptions in the healer.
 
-Such a fault is about one object, or one step. It must not end the program that has the volume open: a mounted folder
-would be gone, and what programs write next would land on the disk below it. So a fault becomes an error of that heal.
-People get one line, and the log has the traceback.
+Such an exception concerns one object or one step. It must not terminate the process that has the volume open: a mount
+would disappear, and later writes would land on the file system below it. So it becomes an error of that heal, with a
+one-line message for the operator and the traceback in the log.
 """
 
 from __future__ import annotations
@@ -23,15 +23,17 @@ log = logging.getLogger("volgraph.afr")
 
 @define(eq=False)
 class Faults:
-    """Tells the faults of one healer."""
+    """Reports the unexpected exceptions of one healer."""
 
     _mirror: str
     _traced: set[str] = field(init=False, factory=set)
-    """The faults of which the log has the traceback. The same one may meet a million files."""
+    """The errors whose traceback has been logged. The same one may recur for a million files."""
 
     def tell(self, fault: Exception, what: object) -> str:
-        """Log a fault, by which `what` was not healed. Returns the line for people. It must contain no comma: callers
-        join such lines by commas."""
+        """Log an exception that kept `what` from being healed, and return a one-line message.
+
+        The message must not contain a comma, because callers join such messages with commas.
+        """
         *_, place = extract_tb(fault.__traceback__)
         line = f"a fault of volgraph: {type(fault).__name__} at {os.path.basename(place.filename)}:{place.lineno}"
         trace = None if line in self._traced else fault
@@ -41,7 +43,7 @@ class Faults:
 
     @contextmanager
     def as_errors(self, what: object) -> Iterator[None]:
-        """Raise EIO in place of a fault."""
+        """Convert unexpected exceptions to EIO."""
         try:
             yield
         except (OSError, NotNow, SplitBrain):

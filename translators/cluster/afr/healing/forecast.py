@@ -1,6 +1,6 @@
-"""What a heal will remove from a copy that was away, for `status`: a person may want to save it first.
+"""A forecast, for `status`, of what a heal will remove from a stale replica, so that the operator can save it first.
 
-Only what is found quickly is counted: the names themselves, and not what lies below them.
+Only what is cheap to find is counted: the entries themselves, not the trees below them.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ NAMES_MAX = 200
 
 
 async def names_to_remove(afr: ReplicaSet, directories: Sequence[Gfid]) -> Counter[str]:
-    """By copy, how many names it still has that the volume has removed, with the object. There may be more."""
+    """Count, by replica, the remaining entries whose objects the volume has removed. There may be more."""
     found = Counter[str]()
     for directory in directories[:DIRECTORIES_MAX]:
         missed = await first_missed(afr, afr.copies.own_call(), directory)
@@ -29,7 +29,8 @@ async def names_to_remove(afr: ReplicaSet, directories: Sequence[Gfid]) -> Count
                 if child not in afr.copies.up or stood.gfid == NULL_GFID:
                     continue
                 others = sorted(afr.copies.up - parts.keys())
-                places = (Loc(parent=directory, name=name), Loc(stood.gfid))  # else it was replaced, or moved
+                # If the name or the gfid still exists, the object was replaced or moved.
+                places = (Loc(parent=directory, name=name), Loc(stood.gfid))
                 gone = [await _is_gone(afr, other, place) for other in others for place in places]
                 found[afr.copies.name_of(child)] += bool(gone) and all(gone)
     return +found

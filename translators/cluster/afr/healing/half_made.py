@@ -1,9 +1,9 @@
-"""Settling changes of names that have reached only some copies, before a caller builds on them.
+"""Settling of in-doubt entry operations, which reached only some replicas, before a caller builds on them.
 
-A client that dies in a rename leaves an object at the old name on some copies, and at the new one on others. A vote
-decides between the two. Any later change of either name would spoil that vote: the object would keep both names.
+A client that dies during a rename leaves the object at the old name on some replicas and at the new name on others. A
+vote decides between the two. A later change of either name would spoil that vote, and the object would keep both names.
 
-The other name may be in any directory that was under change, so all of these are settled together. They are few.
+The other name may be in any dirty directory, so all of them are settled together. There are few.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from .healing import AfterOthers, CameOrWent, Healing, NotNow, Run, SplitBrain
 from .names import heal_names
 
 PASSES = 3
-"""Of the two directories of a move, each may have to wait for a step in the other one."""
+"""Each of the two directories of a move may have to wait for a step in the other."""
 
 
 async def settle_half_made(
     afr: ReplicaSet, run: Run, gfids: Collection[Gfid], found: Callable[[Gfid], None], waits: bool
 ) -> None:
-    """Settle those of the objects that are directories with such a change. What cannot be done now stays on record."""
+    """Settle the `gfids` that are directories with an in-doubt operation. What cannot be settled now stays pending."""
     waiting = sorted(gfids)
     for _ in range(PASSES):
         this_pass, waiting = waiting, []
@@ -42,10 +42,12 @@ async def settle_half_made(
 
 
 async def _settle(healing: Healing, found: Callable[[Gfid], None]) -> None:
-    """If too many copies are away for a heal, these are blamed. So they cannot outvote in one directory what a caller
-    has built on in the other."""
+    """Settle one directory. If too many replicas are offline for a heal, blame those instead.
+
+    They then cannot outvote, in one directory, a result that a caller has built on in the other.
+    """
     async with healing.holding(Kind.ENTRY, waits=True):
-        if not await _is_in_doubt(healing):  # it was the mark of a client that is at work
+        if not await _is_in_doubt(healing):  # the dirty flag belonged to a live client
             return
         if healing.some_copies:
             away = set(range(len(healing.afr.children))) - healing.afr.copies.up

@@ -1,11 +1,11 @@
-"""What every heal of one object needs: inspect the copies, blame, take blame back, and lock.
+"""The primitives for healing one object: inspecting its copies, locking, blaming and clearing counters.
 
-A heal waits for a child that is away, because that child may know better. There is one exception: every change was seen
-by a majority, and a majority is up. Then the copies that are up are healed, and it is put on record what the others
-have missed.
+A heal waits for an offline child, because that child may have newer changes. The exception is when every change was
+seen by a majority and a majority is online. The online replicas are then healed, and what the others have missed is
+journaled.
 
-A healer may be killed at any fop. So a copy is blamed *before* it is changed. Blame is taken back by subtracting the
-counters that were read at the start, so a failure during the heal stays on record.
+A healer may be killed at any fop, so a copy is blamed *before* it is changed. Blame is cleared by subtracting the
+counters that were read at the start, so a change that is missed during the heal stays pending.
 """
 
 from __future__ import annotations
@@ -69,23 +69,23 @@ class Result(Enum):
 
 
 class NotNow(Exception):
-    """The object is not healed in this pass. The message says what has to happen first."""
+    """The object cannot be healed in this pass. The message says what has to happen first."""
 
 
 class AfterOthers(NotNow):
-    """Another directory has to be healed first: an object has its place there, or must leave it."""
+    """Another directory must be healed first, because an object has to move into or out of it."""
 
 
 class OthersAtWork(NotNow):
-    """Another program is healing the object."""
+    """Another process is healing the object."""
 
 
 class CameOrWent(NotNow):
-    """Other children are up than when the object was locked. The next pass begins with those."""
+    """The set of online children has changed since the object was locked. The next pass uses the new set."""
 
 
 class Damaged(OSError):
-    """The disk of these copies finds the object damaged, and no heal can mend that (see `damage`)."""
+    """The file systems of these replicas report the object as damaged, which no heal can repair."""
 
     def __init__(self, reason: str, copies: frozenset[int]) -> None:
         super().__init__(errno.EUCLEAN, reason)
@@ -93,7 +93,7 @@ class Damaged(OSError):
 
 
 class SplitBrain(Exception):
-    """No copy is known to be right. The heal changes nothing, and a person decides."""
+    """No copy is known to be good. The heal changes nothing, and the operator decides."""
 
     def __init__(self, *conflicts: Conflict) -> None:
         super().__init__("; ".join(_line(conflict) for conflict in conflicts[:CONFLICTS_IN_MESSAGE]))
@@ -108,81 +108,84 @@ def _line(conflict: Conflict) -> str:
 
 
 def never() -> bool:
-    """A person waits for this heal, so the program stays until its end."""
+    """Default for `Run.may_soon_end`: someone waits for the heal, so the process stays until it finishes."""
     return False
 
 
 def nothing(*_: object) -> None:
-    """For a heal that need not say when it rests, or what it heals along."""
+    """Default for the callbacks `Healing.rests` and `Healing.heals_along`."""
 
 
 @define(eq=False)
 class Run:
-    """What the heals of several objects share."""
+    """State shared by the heals of several objects."""
 
     strays: dict[tuple[int, Gfid], Loc] = field(factory=dict)
-    """By child and object: a place where the object stands, but should not. It is moved from there to its right
-    place."""
+    """The current location of each misplaced object, by child and gfid. It will be moved to its proper location."""
     whereabouts: Whereabouts = field(factory=Whereabouts)
     suspicious: set[Gfid] = field(factory=set)
-    """Objects whose copies are compared although no mark says that they differ."""
+    """Objects whose copies are compared even without changelog counters."""
     thorough: bool = False
-    """The copies of every object are compared."""
+    """True for a scrub, which compares the copies of every object."""
     policy: Policy = field(factory=Policy)
-    """The rule that decides conflicts; an empty one decides none."""
+    """The policy that resolves split-brains. An empty one resolves none."""
     resolving: bool = False
-    """A person has just given this rule. Then attributes are compared, too, as no mark tells of a conflict in them."""
+    """True if the operator has just given `policy`.
+
+    Attributes are then compared too, since no counter shows a conflict in them.
+    """
     about: Gfid | None = None
-    """The one object that the person has decided about; None: all."""
+    """The object that the operator's decision applies to, or None for all."""
     name: bytes = b""
-    """The one name in that directory that the rule decides; empty: all names."""
+    """The entry of that directory that the decision applies to, or empty for all."""
     usual_policy: Policy = field(factory=Policy)
-    """The rule of the spec, for all else that is healed on the way."""
+    """The policy from the spec, for everything else that is healed along the way."""
     names: dict[Gfid, tuple[Gfid, bytes]] = field(factory=dict)
-    """Where the objects of the healed directories stand: the directory, and the name in it."""
+    """The parent and name of each object in the healed directories."""
     with_two_places: set[Gfid] = field(factory=set)
-    """Directories that have different places on two copies. The present pass could not tell which one counts."""
+    """Directories whose location differs between replicas, and that the current pass could not settle."""
     crossed: set[Gfid] = field(factory=set)
     """Directories that would have to be moved into themselves."""
     leaders: dict[Gfid, int] = field(factory=dict)
-    """By object, the child that decides where it stands, whatever is on record (see `deadlocks`)."""
+    """By object, the child that decides its location regardless of the journal (see `choose_leaders`)."""
     ranks: Sequence[int] = ()
-    """The children in the order in which they become the leaders of directories."""
+    """The order in which children become the leaders of directories."""
     is_asked_for: bool = False
-    """A person reads the report. Only then does a heal look for what a copy with other users lacks: they may have
-    removed it."""
+    """True if the operator reads the report.
+
+    Only then does a heal look for objects that a shared replica lacks, since its other clients may have removed them.
+    """
     remarks: dict[Gfid, list[str]] = field(factory=dict)
-    """For people, by directory: what the heal has joined, and the moves that it has undone."""
+    """Messages for the operator, by directory: what the heal has merged, and which moves it has undone."""
     searches_places: bool = False
-    """The trees are searched for such directories. That takes long, so it is done only if nothing else helps."""
+    """True to search the trees for the directories in `with_two_places`. This is slow, and so a last resort."""
     made: dict[Gfid, set[int]] = field(factory=dict)
-    """The empty files that this heal has made, and on which children. It is on record that the volume itself writes
-    them."""
+    """The empty files that this heal has created, and on which children. They are journaled as heal targets."""
     renamed: set[Gfid] = field(factory=set)
-    """Files that have waited for their directory, as a copy had them at another name (see `renamed_files`)."""
+    """Files that have already waited for their directory, because a replica had them under another name."""
     used_alone: dict[int, bool] = field(factory=dict)
-    """By child that was asked: does it blame another copy for anything?"""
+    """Cache of `was_used_alone`: whether each child blames another replica for anything."""
     makes_none_whole: bool = False
-    """A brick has said that it cannot make a file together with its contents and marks."""
+    """True once a brick has reported that it cannot create a file together with its contents and counters."""
     out_of_reach: dict[Gfid, set[int]] = field(factory=dict)
-    """By object, the children that may lack it because something damaged stands at its name, or above it."""
+    """By object, the children that may lack it because its entry or an ancestor is damaged."""
     unreadable: dict[Gfid, set[int]] = field(factory=dict)
-    """By directory, the children whose disk cannot list it."""
+    """By directory, the children whose file system cannot list it."""
 
     may_soon_end: Callable[[], bool] = never
-    """May the program end at any moment? See `unbroken`."""
+    """Returns whether the process may exit at any moment. See `require_time`."""
     pace: Pace = field(factory=Pace)
     at_work: AtWork | None = None
     edits: CountedEdits = field(factory=CountedEdits)
-    """The files that were edited on a disk itself."""
+    """The files that were edited out of band."""
     bricks_remember: bool = True
-    """False: a brick has said that it does not know how its files looked when all copies were equal."""
+    """False once a brick has reported that it does not support baselines."""
 
     def path_of(self, gfid: Gfid) -> NamedPath | None:
-        """The path of an object, if all directories above it were healed, too. Else it takes a search to find it."""
+        """Return the path of an object if all its ancestors were healed too, and None if it would take a search."""
         path, passed = b"", set[Gfid]()
         while gfid != ROOT_GFID:
-            if gfid not in self.names or gfid in passed:  # the copies may differ in which directory holds which
+            if gfid not in self.names or gfid in passed:  # replicas may nest directories differently
                 return None
             passed.add(gfid)
             gfid, name = self.names[gfid]
@@ -192,7 +195,7 @@ class Run:
 
 @define
 class HealedFile:
-    """A file of a batch that is equal on all copies now."""
+    """A file of a batch that is now in sync on all replicas."""
 
     gfid: Gfid
     sinks: frozenset[int]
@@ -201,58 +204,62 @@ class HealedFile:
 
 @define(eq=False)
 class Healing:
-    """One object while it is healed."""
+    """The state of the heal of one object."""
 
     afr: ReplicaSet
     gfid: Gfid
     call: Call
     run: Run = field(factory=Run)
     rests: Callable[[], None] = nothing
-    """Called before the heal waits for disks. Afterwards it changes no names."""
+    """Called before the heal waits for the disks. It changes no directory entries after that."""
     heals_along: Callable[[Collection[Gfid]], None] = nothing
     """Called with the files that are healed together with this directory."""
     some_copies: bool = False
-    """Go on without children that are away or lack the object. Allowed only for steps that take nothing from a copy."""
+    """Proceed without children that are offline or lack the object. Allowed only for non-destructive steps."""
     members: list[int] = field(init=False, factory=list)
-    """The children that take part. Each is healed, or heals others."""
+    """The participating children. Each is a source or a sink."""
     found: dict[int, Copy] = field(init=False, factory=dict)
     """All copies of the object."""
     copies: dict[int, Copy] = field(init=False, factory=dict)
-    """The copies that have what is healed now: all, but for the bytes of a file that some are not to hold."""
+    """The copies that the current step applies to: all of `found`, except for arbiters during a data heal."""
     kind: Kind | None = field(init=False, default=None)
-    """The kind of change that is healed now."""
+    """The kind of change that is being healed."""
     xattrs: dict[int, dict[str, Any]] = field(init=False, factory=dict)
     damaged: frozenset[int] = field(init=False, default=frozenset())
-    """The children whose disk finds the object damaged. They take no part."""
+    """The children whose file system reports the object as damaged. They do not participate."""
     damaged_names: dict[bytes, set[int]] = field(init=False, factory=dict)
-    """By name in this directory, the children on which something damaged stands there. Names of which the heal of the
-    object itself tells are left out."""
+    """By name in this directory, the children on which that entry is damaged.
+
+    Entries that the heal of their own object reports are omitted.
+    """
     blamed: set[int] = field(init=False, factory=set)
-    """The children that a copy has blamed for anything, at any inspection so far."""
+    """The children that were blamed for anything, in any inspection so far."""
     right: frozenset[int] = field(init=False, default=frozenset())
-    """The copies that a person has chosen in a conflict."""
+    """The copies that the policy has chosen in a split-brain."""
     without_version: frozenset[int] = field(init=False, default=frozenset())
-    """The copies that a conflict is not about, as nothing was written to them yet."""
+    """The copies that are not candidates in a split-brain, because they hold no version of their own."""
     because: str = field(init=False, default="")
-    """For people: how the copies came to differ, as far as that is known."""
+    """A message that explains how the copies came to differ, if that is known."""
     followed: bool = field(init=False, default=False)
-    """The other copies get an edit that was made on a disk itself."""
+    """True if an out-of-band edit is being propagated to the other copies."""
     removed: list[NameChange] = field(init=False, factory=list)
-    """The names that were removed in this directory and below, but for those that another object takes."""
+    """The entries removed in and below this directory, except those that another object replaces."""
     came_back: dict[bytes, int] = field(init=False, factory=dict)
-    """Names in this directory that may have been removed, each with the child that still had it (see
-    `Names._comes_back`). Each counts once, however many copies get it."""
+    """Restored entries of this directory that may have been removed on purpose (see `Names._comes_back`).
+
+    Each maps to the child that still had it, and counts once however many replicas receive it.
+    """
     made_whole: Sequence[HealedFile] = field(init=False, default=())
-    """The files in this directory that copies lacked, and that are equal on all copies now."""
+    """The missing files of this directory that were created with their contents and are now in sync."""
     _on_record: OnRecord | None = field(init=False, default=None)
     seconds_left: float = field(init=False, default=math.inf)
-    """While an old version of a file is overwritten: how long that will take."""
+    """The estimated remaining time, while an old version of a file is being overwritten."""
     progress: bool = field(init=False, default=False)
-    """Something was mended, perhaps not everything. Another pass may then mend more."""
+    """True if something was repaired, even partly, so that another pass may repair more."""
     _against_changes: tuple[Lock, AsyncExitStack] = field(init=False)
-    """The lock that keeps clients off, and what gives it back."""
+    """The lock that excludes clients, and the exit stack that releases it."""
     _locked_on: frozenset[int] | None = field(init=False, default=None)
-    """The children on which the object is locked; None: it is not locked."""
+    """The children on which the object is locked, or None if it is not locked."""
 
     @property
     def loc(self) -> Loc:
@@ -260,8 +267,10 @@ class Healing:
 
     @property
     def resolving(self) -> bool:
-        """Has a person just decided about what is healed now? A decision about a file also heals its directory, and
-        must not decide the other conflicts there."""
+        """Whether the operator's decision applies to what is being healed.
+
+        A decision about a file also heals its directory, and must not resolve the other split-brains there.
+        """
         run = self.run
         return run.resolving and run.about in (None, self.gfid) and (not run.name or self.kind is Kind.ENTRY)
 
@@ -274,14 +283,14 @@ class Healing:
         return self.run.strays
 
     async def place_on(self, child: int) -> Loc:
-        """A name of the object on one child. ENOENT: it has none there."""
+        """Return a location of the object on one child. Raises ENOENT if it has no name there."""
         return await self.run.whereabouts.find(self.child(child), self.call, self.gfid)
 
     def chosen(self, versions: Mapping[int, Iatt], groups: Sequence[frozenset[int]]) -> frozenset[int]:
-        """The copies that the policy chooses. Undecided: there is no policy, or it cannot tell.
+        """Return the copies that the policy chooses. Raises Undecided if there is no policy or it cannot decide.
 
-        If no version is on a quorum of the copies that are here, a child that is away has taken part in a change. Then
-        only a person may choose: the option would choose an old version for all who read.
+        If no version is on a quorum of replicas, an offline child took part in a change. Then only the operator may
+        choose, since the configured policy would pick an old version for all readers.
         """
         if self.away and not self.resolving and not any(map(self.afr.copies.quorum.met, groups)):
             raise Undecided(f"the right one may be on {self.names(self.away)}, which cannot be asked now")
@@ -289,37 +298,37 @@ class Healing:
         return self.policy.choose(versions, groups, names, self.afr.seams.clock.time_ns())
 
     def conflict(self, reason: str) -> SplitBrain:
-        """The error for an object of which no copy is known to be right. It lists all versions."""
+        """Return the SplitBrain error for this object, listing all versions."""
         copies = {child: copy for child, copy in self.copies.items() if child not in self.without_version}
         versions = {self.name(child): copy.iatt for child, copy in sorted(copies.items())}
         return SplitBrain(Conflict.between(reason, versions))
 
     def roles(self) -> tuple[frozenset[int], frozenset[int]]:
-        """For the report: the copies that were blamed, and the others that hold the bytes."""
+        """Return the replicas that were blamed, and the remaining ones that hold the data, for the report."""
         blamed = frozenset(self.blamed or lacking(self.found))
         return blamed, frozenset(self.found) - blamed - self.stand_ins
 
     def name_changes(self) -> tuple[tuple[NameChange, ...], tuple[NameChange, ...]]:
-        """Those `removed`, and those that `came_back`."""
+        """Return `removed` and `came_back` in the form of the report."""
         return tuple(self.removed), tuple(NameChange(self.name(child), name) for name, child in self.came_back.items())
 
     def remark(self, name: bytes, text: str) -> None:
-        """Tell people what has become of a name in this directory."""
+        """Add a message for the operator about what happened to an entry of this directory."""
         told, remarks = f"{name.decode(errors='replace')}: {text}", self.run.remarks.setdefault(self.gfid, [])
-        if told not in remarks:  # from an earlier pass
+        if told not in remarks:  # an earlier pass may have added it
             remarks.append(told)
 
     def look_into(self, gfid: Gfid) -> None:
-        """Have the copies of this object compared when its turn comes, marked or not."""
+        """Have the copies of an object compared when it is healed, even without changelog counters."""
         self.run.suspicious.add(gfid)
 
     @property
     def compares(self) -> bool:
-        """Are the copies compared even if no mark says that they differ?"""
+        """Whether the copies are compared even without changelog counters."""
         return self.run.thorough or self.gfid in self.run.suspicious
 
     def child(self, number: int) -> Translator:
-        """ENOTCONN: the child is fenced, so nothing may be sent to it."""
+        """Return a child. Raises ENOTCONN if it is fenced, since nothing may be sent to it then."""
         if number in self.afr.laggards.fenced:
             raise fail(errno.ENOTCONN, self.name(number))
         return self.afr.children[number]
@@ -329,19 +338,19 @@ class Healing:
 
     @property
     def away(self) -> list[int]:
-        """The children that take no part."""
+        """The children that do not participate."""
         return [number for number in range(len(self.afr.children)) if number not in self.members]
 
     async def inspect(self, *settled: Kind) -> None:
-        """Ask all children that are up for their copies. NotNow: a child is away, or has failed, that may know
-        better.
+        """Look the object up on all online children.
 
-        While the object is locked, the same children take part from first to last. One that comes meanwhile is not
-        locked, and one that goes is still in what was decided before. CameOrWent: there is such a child.
+        Raises NotNow if a child that may have newer changes is offline or has failed, and Damaged if only a damaged
+        copy may have them.
 
-        Damaged: only a damaged copy may know better.
+        While the object is locked, the participating children must not change: one that joins is not locked, and one
+        that leaves is still part of the earlier decisions. Raises CameOrWent in either case.
 
-        Afrs below first heal the `settled` kinds of change if their outcome is unknown there.
+        Inner afrs first heal any in-doubt change of the `settled` kinds.
         """
         self.members = sorted(self.afr.copies.up)
         if not self.some_copies:
@@ -369,8 +378,7 @@ class Healing:
             self.members = sorted(self.found)
 
     def _leave_out_damaged(self, outcomes: dict[int, Outcome[LookedUp]]) -> None:
-        """Go on without damaged copies, if each change was seen by a majority, and a majority is left. They count as
-        children that are away."""
+        """Treat damaged copies as offline, provided that every change was seen by a majority and a majority remains."""
         unreadable, out_of_reach = self.run.unreadable.get(self.gfid, ()), self.run.out_of_reach.get(self.gfid, ())
         self.damaged = frozenset(
             child
@@ -388,7 +396,7 @@ class Healing:
             raise self.damage()
 
     def damage(self) -> Damaged:
-        """The error for an object that is damaged on some copies, or has damaged names."""
+        """Return the error for an object that is damaged on some replicas, or that has damaged entries."""
         if self.damaged:
             return Damaged(f"{DAMAGED_ON} {self.names(sorted(self.damaged))}", self.damaged)
         copies = frozenset[int]().union(*self.damaged_names.values())
@@ -396,42 +404,49 @@ class Healing:
         return Damaged(f"{DAMAGED_ON} {self.names(sorted(copies))}: {names}", copies)
 
     def know(self, outcomes: dict[int, Outcome[LookedUp]]) -> None:
-        """Take over what the children say of their copies."""
+        """Update the known copies from the children's lookup replies."""
         self.found = copies_of(self.afr.copies.keys, outcomes)
         self.xattrs = {child: dict(outcomes[child].reply.xdata or {}) for child in self.found}
         self.blamed |= lacking(self.found)
         self.turn_to(self.kind)
 
     def turn_to(self, kind: Kind | None) -> None:
-        """Heal this kind of change from now on. Stand-ins take no part where it is about bytes. What they say of other
-        copies counts all the same."""
+        """Select the kind of change to heal. A data heal excludes arbiters, but their blame still counts."""
         self.kind, self.copies = kind, self.found
         if kind is Kind.DATA and self.stand_ins:
             self.copies = {child: copy for child, copy in self.found.items() if child not in self.stand_ins}
 
     @property
     def stand_ins(self) -> frozenset[int]:
-        """The copies of a file that are to hold no bytes."""
+        """The arbiters of this file: the replicas that are meant to hold none of its data."""
         return stand_ins(self.found)
 
     def witnesses(self, holders: Collection[int], sources: frozenset[int]) -> frozenset[int]:
-        """The `holders` have an object at one name. These copies tell whether it stands elsewhere: the other good ones.
-        If there is none, as in a directory that the others had removed, all others do."""
+        """Return the replicas that can show whether an object that the `holders` have at one name exists elsewhere.
+
+        These are the other sources. If there are none, as in a directory that the others had removed, all other members
+        are used.
+        """
         return sources.difference(holders) or frozenset(self.members).difference(holders)
 
     def names(self, children: Iterable[int]) -> str:
         return ", ".join(map(self.name, children))
 
     def _require_all_copies_below(self) -> None:
-        """NotNow: a copy is away in an afr below of which less than a majority may go on alone. That copy may have
-        changes that no other copy has, even if its sibling blames it."""
+        """Raise NotNow if a replica is offline in an inner afr that can stay available without a majority.
+
+        That replica may have changes that no other has, even if its sibling blames it.
+        """
         for node in self.afr.afrs_below:
             if not node.copies.quorum.overlaps and len(node.copies.up) < len(node.children):
                 raise NotNow(f"every copy of {node.name} must be up first")
 
     def require_all(self) -> None:
-        """NotNow: a child lacks the object, so the directory has to be healed first. SplitBrain: the copies are
-        different objects."""
+        """Check that all members have the same object.
+
+        Raises AfterOthers if a child lacks it, since its directory must be healed first, and SplitBrain if the copies
+        are different objects.
+        """
         absent = [number for number in self.members if number not in self.found]
         if absent:
             raise AfterOthers(f"missing on {self.names(absent)}: its directory must be healed first")
@@ -440,8 +455,10 @@ class Healing:
             raise self.conflict(why)
 
     def marked(self, kind: Kind) -> bool:
-        """Does a copy bear a mark about this kind of change, for one of the children that take part? While a suspect is
-        refilled the answer is always yes, as it is not known what the suspect has lost."""
+        """Return whether any copy is dirty, partial or blames a member, for this kind of change.
+
+        Always true while an unclean replica is being rebuilt, since it is not known what that replica has lost.
+        """
         if self.afr.suspects.being_refilled or any(copy.record.lacks((kind,)) for copy in self.found.values()):
             return True
         return any(
@@ -451,30 +468,30 @@ class Healing:
         )
 
     def directed(self, kind: Kind) -> Direction:
-        """Which copies are healed, and from which. Suspects count as blamed."""
+        """Return the sources and sinks for this kind of change. Unclean replicas count as blamed."""
         judged = direction(self.afr.suspects.as_if_blamed(self.found, kind), kind, self.afr.copies.quorum.majority)
         if kind is Kind.DATA and self.stand_ins:
             return Direction(judged.sources, judged.sinks - self.stand_ins, judged.split)
         return judged
 
     def in_doubt(self, kind: Kind, children: Collection[int]) -> bool:
-        """Has one of these children seen a change whose outcome on the others is unknown?"""
+        """Return whether one of these children saw a change whose outcome on the others is unknown."""
         seen = witnessed(self.copies, kind)
         return any(seen[child] for child in children)
 
     async def has(self, number: int, gfid: Gfid) -> bool:
-        """Does a child have an object of this gfid, at any name?"""
+        """Return whether a child has an object with this gfid, under any name."""
         return await self.found_on(number, gfid) is not None
 
     async def any_has(self, children: Iterable[int], gfid: Gfid) -> bool:
-        """Does one of these children have it?"""
+        """Return whether any of these children has an object with this gfid."""
         for number in sorted(children):
             if await self.has(number, gfid):
                 return True
         return False
 
     async def found_on(self, number: int, gfid: Gfid) -> Iatt | None:
-        """The attributes of an object on one child; None: the child does not have it."""
+        """Return the attributes of an object on one child, or None if the child does not have it."""
         try:
             return (await self.child(number).lookup(self.call, Loc(gfid))).iatt
         except OSError as error:
@@ -488,21 +505,24 @@ class Healing:
 
     @property
     def size(self) -> int:
-        """The size of the longest copy; 0 if there is none any more."""
+        """The size of the longest copy, or 0 if none is left."""
         return max((copy.iatt.size for copy in self.copies.values()), default=0)
 
     def has_version(self, child: int) -> bool:
-        """Does this copy of a file hold a whole version, be it an old one?"""
+        """Return whether this copy is a complete, non-empty version of the file, even if an old one."""
         return bool(self.copies[child].iatt.size) and not any(self.copies[child].record.incomplete)
 
-    # --- marks -------------------------------------------------------------------------------------------------------
+    # --- changelog counters ------------------------------------------------------------------------------------------
 
     async def blame(
         self, kind: Kind, witnesses: Collection[int], sinks: Iterable[int], missed: Collection[Missed] = ()
     ) -> None:
-        """Let the good copies blame the sinks before these are changed. If the healer is killed half-way, the sinks are
-        then known to be bad. This is left out for a sink that is blamed already, and for a suspect that is refilled, as
-        a suspect counts as blamed. `missed` is put on record along with the blame."""
+        """Make the good copies blame the sinks, before the sinks are changed.
+
+        If the healer is killed midway, the sinks are then known to be stale. A sink is skipped if it is already blamed,
+        or if it is an unclean replica being rebuilt, which counts as blamed. `missed` is journaled along with the
+        blame.
+        """
         for sink in sinks:
             self.afr.copies.missed(self.gfid, [sink])
             if sink in self.afr.suspects.being_refilled or any(
@@ -515,8 +535,10 @@ class Healing:
                 pending[sink] = added(pending[sink], one_miss(kind))
 
     async def begin_to_write(self, sink: int, sources: Collection[int]) -> None:
-        """Before the first byte of a file is changed on this copy: have it say itself that it is not complete. From now
-        on it becomes a copy of the sources, so it blames them no more for bytes."""
+        """Flag a sink as partial before its first byte changes.
+
+        It is about to become a copy of the sources, so it also stops blaming them for data.
+        """
         copy, keys = self.copies[sink], self.afr.copies.keys
         pending, values = copy.record.pending, dict[str, bytes]()
         for source in sources:
@@ -530,17 +552,18 @@ class Healing:
             await self.add(sink, self.loc, values)
 
     async def absolve(self, kind: Kind, good: Collection[int]) -> None:
-        """Take back the marks on the `good` copies, which are equal now: blame of each other, and marks of unknown
-        outcome. Only what was read at the last inspection is subtracted.
+        """Clear the mutual blame and the dirty flags of the `good` copies, which are now in sync.
 
-        1. Sync the copies that were healed. For bytes that is done already.
-        2. Subtract the marks. With the same xattrop, each good copy puts on record what the copies that are still
-           behind have missed. A copy that was just healed does not have that on record yet.
-        3. Sync the subtraction. Otherwise a loss of power could bring blame back. The old blame would stand against
-           newer blame, and that is split-brain. A mark that says of a whole copy that it is not complete does no such
-           harm: the next heal removes it.
+        Only the values read in the last inspection are subtracted.
+
+        1. Sync the healed copies. For data, this has already been done.
+        2. Subtract the counters. In the same xattrop, each good copy journals what the remaining stale replicas have
+           missed, which a newly healed copy does not know yet.
+        3. Sync the subtraction. Otherwise a power loss could bring back old blame, which would contradict newer blame
+           and cause a split-brain. A leftover partial flag on a complete copy does no such harm: the next heal removes
+           it.
         """
-        good = frozenset(good) | (self.found.keys() - self.copies.keys())  # what stand-ins say is settled, too
+        good = frozenset(good) | (self.found.keys() - self.copies.keys())  # clear the counters on arbiters too
         records = {witness: self.found[witness].record for witness in sorted(good)}
         filled = self.afr.suspects.being_refilled
         behind = (self.found.keys() - good - filled) | self._behind_elsewhere(kind, records.values())
@@ -571,8 +594,11 @@ class Healing:
         self.afr.copies.ask_again(self.gfid)
 
     async def _absolve_on_unhealed(self, good: frozenset[int]) -> None:
-        """A copy that could not be healed, such as a full one, may blame one that was. Take that blame back if it
-        does not blame all good copies, as these are equal. Otherwise the healed copy could not be read alone."""
+        """Clear the blame against healed copies on any copy that could not be healed, such as on a full disk.
+
+        This is done only if it does not blame all good copies, which are equal. Left in place, the blame would keep a
+        healed copy from being read alone.
+        """
         holders, keys = good & self.copies.keys(), self.afr.copies.keys.pending
         for witness in sorted(self.copies.keys() - good):
             blame = {other: about(self.found[witness].record.pending[other], Kind.DATA) for other in sorted(holders)}
@@ -582,8 +608,10 @@ class Healing:
                     await self.add(witness, self.loc, values)
 
     async def outcome_is_known(self, kind: Kind) -> None:
-        """All is equal but for what a person has to decide, and that is on record. Take back the marks of unknown
-        outcome: while they stand, each name counts as one that is being changed, and a conflict is not seen."""
+        """Clear the dirty flags once only journaled split-brains remain.
+
+        While the flags are set, every entry counts as being changed, and a split-brain goes unnoticed.
+        """
         keys = self.afr.copies.keys
         marks = {
             child: {key: about(counters, kind) for key, counters in copy.record.dirty_marks(keys).items()}
@@ -598,9 +626,11 @@ class Healing:
         self.afr.copies.ask_again(self.gfid)
 
     def _behind_elsewhere(self, kind: Kind, records: Collection[Record]) -> set[int]:
-        """The copies that take no part in the heal and are behind. Mostly these are the blamed ones. All of them are
-        behind if a person has decided, or if the outcome of a change was unknown: the copies here have just agreed on a
-        result that the others do not know."""
+        """Return the stale replicas among those that do not participate in this heal.
+
+        Normally these are the blamed ones. All are stale if a split-brain was resolved or a change was in doubt,
+        because the participants have just agreed on a result that the others do not know.
+        """
         just_decided = bool(self.right) or any(any(about(record.dirty, kind)) for record in records)
         return {
             child
@@ -609,14 +639,17 @@ class Healing:
         }
 
     async def on_record(self) -> OnRecord:
-        """What the copies have on record of this object, name by name. It is read once."""
+        """Return the change journal of this object, merged from all replicas. It is read only once."""
         if self._on_record is None:
             self._on_record = await missed_by_copies(self.afr, self.call, self.gfid)
         return self._on_record
 
     async def _held_by(self, away: Collection[int], kind: Kind) -> OnRecord:
-        """As `on_record`. A copy of a file that is `away` may also hold what a good copy holds that does not blame it:
-        the witness that blames it may have been away while it was healed."""
+        """Return `on_record`, with further possible pre-images for the replicas in `away`.
+
+        Such a replica may also hold the same contents as a source that does not blame it: its accuser may have been
+        offline while it was healed.
+        """
         missed = await self.on_record()
         if b"" not in missed or kind is Kind.ENTRY:
             return missed
@@ -629,14 +662,16 @@ class Healing:
         return {**missed, b"": contents}
 
     async def was_held_by_the_others(self, stood: Stood) -> None:
-        """Assume that the copies that take no part hold this of the file. They have missed what was just decided, and
-        `absolve` puts that on record."""
+        """Use `stood` as the pre-image of the file for non-participating replicas that have none.
+
+        They have missed the decision just made, and `absolve` journals that.
+        """
         missed = await self.on_record()
         for child in (*self.away, *self.afr.copies.left_out):
             missed.setdefault(b"", {}).setdefault(child, stood)
 
     async def _sync(self, children: Collection[int]) -> None:
-        """Make what these copies hold of the object, and their marks, survive a loss of power."""
+        """Make the object and its counters durable on these replicas."""
         if not self.afr.ensure_durability or not children:
             return
         self.rests()
@@ -647,7 +682,7 @@ class Healing:
         elif iatt.is_dir:
             fd = Fd(self.gfid, is_dir=True)
             await self.on_each(children, Translator.opendir, self.call, self.loc, fd)
-            gathered = self.call.with_xdata({GATHERED_SYNC_KEY: 1})  # the directory, and all that was made in it
+            gathered = self.call.with_xdata({GATHERED_SYNC_KEY: 1})  # also covers what was created in it
             outcomes = await self.on_each(children, Translator.fsyncdir, gathered, fd)
             for number in children:
                 self.afr.children[number].release(fd)
@@ -658,14 +693,17 @@ class Healing:
                 raise outcome.error
 
     async def add(self, number: int, loc: Loc, values: Mapping[str, bytes], missed: Collection[Missed] = ()) -> None:
-        """Add to the counters of an object on one child. `missed` is what the child puts on record along with them."""
+        """Add to the counters of an object on one child, and journal `missed` in the same xattrop."""
         call = self.call.with_xdata({MISSED_KEY: pack(missed)}) if missed else self.call
         with naming_full_copy(self.name(number)):
             await self.child(number).xattrop(call, loc, XattropKind.ADD_ARRAY, values)
 
     async def say_it_is_ours(self, gfid: Gfid, witnesses: Iterable[int], sinks: Collection[int]) -> None:
-        """Put on record that the volume itself writes these sinks. It has to be said before a heal makes or overwrites
-        their contents. Otherwise what a killed heal leaves would look like an edit by a person."""
+        """Journal the `sinks` as heal targets.
+
+        This must precede creating or overwriting their contents. Otherwise what a killed heal leaves behind would look
+        like an out-of-band edit.
+        """
         keys = [self.afr.copies.keys.pending[sink] for sink in sorted(sinks)]
         for witness in sorted(witnesses) if keys else ():
             entries = [Missed(b"", copy_tag(key), ours(gfid)) for key in keys]
@@ -676,32 +714,36 @@ class Healing:
     async def on_each(
         self, children: Iterable[int], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs
     ) -> dict[int, Outcome[R]]:
-        """Call a fop on these children. Outcomes by child index."""
+        """Call a fop on these children, and return the outcomes by child index."""
         outcomes = await fan_out([self.child(number) for number in sorted(children)], fop, *args, **kwargs)
         return {self.afr.copies.index[outcome.child]: outcome for outcome in outcomes}
 
     async def done_on(self, children: Iterable[int], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> set[int]:
-        """Call a fop on these children. Returns those on which it succeeded."""
+        """Call a fop on these children, and return those on which it succeeded."""
         outcomes = await self.on_each(children, fop, *args, **kwargs)
         return {number for number, outcome in outcomes.items() if outcome.ok}
 
     async def restore_times(self, source: int, sinks: Iterable[int]) -> set[int]:
-        """Give the sinks the times of the source, as a heal changes nothing for people. Returns the children on which
-        that succeeded."""
+        """Give the sinks the times of the source, since a heal must not look like a modification.
+
+        Return the children on which that succeeded.
+        """
         iatt = self.copies[source].iatt
         times = NewAttributes(atime_ns=iatt.atime_ns, mtime_ns=iatt.mtime_ns)
         return await self.done_on(sinks, Translator.setattr, self.dated(iatt), self.loc, times)
 
     def dated(self, iatt: Iatt) -> Call:
-        """The call that gives a copy the times of the source. Bricks of GlusterFS take its ctime from the stamp."""
+        """Return the call for setting a copy's times, stamped with the ctime of `iatt` for GlusterFS bricks."""
         return stamped(self.call, iatt.ctime_ns, 0)
 
     # --- locks -------------------------------------------------------------------------------------------------------
 
     @asynccontextmanager
     async def holding(self, kind: Kind, waits: bool = False) -> AsyncIterator[None]:
-        """Keep off other healers of the object, and clients that make this kind of change. NotNow: another healer is at
-        work, and `waits` is not set."""
+        """Lock the object against other healers, and against clients that make this kind of change.
+
+        Raises NotNow if another healer holds the lock and `waits` is not set.
+        """
         lock: Lock = EntryLock(self.loc, None)
         if kind is Kind.DATA:
             lock = InodeLock.for_data(self.loc)
@@ -722,7 +764,7 @@ class Healing:
 
     @asynccontextmanager
     async def letting_changes_in(self) -> AsyncIterator[None]:
-        """In the midst of `holding`: let clients make their changes. Other healers are still kept off."""
+        """Inside `holding`, temporarily let clients change the object. Other healers stay locked out."""
         lock, held = self._against_changes
         await held.aclose()
         yield
@@ -744,6 +786,6 @@ def name_in_report(afr: ReplicaSet, number: int) -> str:
 
 
 def lacking(copies: Mapping[int, Copy]) -> set[int]:
-    """The children that lack something: a copy blames them for it, or they have only a part of the file."""
+    """Return the children that are blamed by any copy, or that have only a partial copy."""
     blamed = {child for copy in copies.values() for child, counters in enumerate(copy.record.pending) if any(counters)}
     return blamed | {child for child, copy in copies.items() if any(copy.record.incomplete)}

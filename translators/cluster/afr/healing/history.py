@@ -1,5 +1,7 @@
-"""When the last heal of everything ended, and the last comparison of all files, and what that left undecided. It stands
-on the root of each copy, so that every program can tell."""
+"""Heal history: when the last volume-wide heal and the last scrub ended, and which conflicts the scrub left.
+
+It is stored on the root of each replica, so that any process can report it.
+"""
 
 from __future__ import annotations
 
@@ -17,22 +19,21 @@ from ..replica_set import ReplicaSet
 TIMES = struct.Struct(">QQ")
 GFID_BYTES = 16
 UNDECIDED_MAX = 50
-"""So many objects are named: an extended attribute has little room."""
+"""Maximum number of objects listed, since xattr space is limited."""
 
 
 @frozen
 class History:
-    """In seconds since 1970; 0: never."""
+    """The heal history. Times are in seconds since the epoch, and 0 means never."""
 
     healed_at: int = 0
     compared_at: int = 0
     undecided: tuple[Gfid, ...] = ()
-    """Objects without marks of which a comparison has found different attributes or targets. They may be equal by
-    now."""
+    """Objects without counters whose attributes or symlink targets differed. They may be equal by now."""
 
     @classmethod
     def read(cls, value: object) -> History:
-        """A value that is missing, or of another form, counts as "never"."""
+        """Decode a stored value. A missing or malformed one yields an empty history."""
         if not isinstance(value, (bytes, bytearray, memoryview)) or not value or len(value) % GFID_BYTES:
             return cls()
         raw = bytes(value)
@@ -46,23 +47,23 @@ class History:
 
 
 async def history_of(afr: ReplicaSet) -> History:
-    """What the copies that are up know. Each may have missed some."""
+    """Return the merged history of the online replicas, each of which may have missed updates."""
     found, key = [History()], afr.copies.keys.history
     for child in afr.copies.children_up():
-        with suppress(OSError):  # it has no such attribute
+        with suppress(OSError):  # the xattr is not set
             found.append(History.read((await child.getxattr(afr.copies.own_call(), ROOT_LOC, key)).values[key]))
     latest = max(found, key=lambda each: (each.compared_at, len(each.undecided)))
     return History(max(each.healed_at for each in found), latest.compared_at, latest.undecided)
 
 
 async def heal_ended(afr: ReplicaSet, compared: bool, undecided: Collection[Gfid]) -> None:
-    """Put on record that a heal of everything has just ended. `undecided` counts if all files were compared."""
+    """Record that a volume-wide heal has just ended. `undecided` is used only if all files were `compared`."""
     now, before = afr.seams.clock.time_ns() // 10**9, await history_of(afr)
     await _write(afr, History(now, now, tuple(undecided)) if compared else attrs.evolve(before, healed_at=now))
 
 
 async def note_undecided(afr: ReplicaSet, found: Collection[Gfid]) -> None:
-    """Add what a heal has left in conflict that has not compared everything."""
+    """Add the conflicts left by a heal that did not compare everything."""
     before = await history_of(afr)
     if new := sorted(set(found).difference(before.undecided)):
         await _write(afr, attrs.evolve(before, undecided=(*new, *before.undecided)))
@@ -71,5 +72,5 @@ async def note_undecided(afr: ReplicaSet, found: Collection[Gfid]) -> None:
 async def _write(afr: ReplicaSet, history: History) -> None:
     value = history.packed
     for child in afr.copies.children_up():
-        with suppress(OSError):  # a disk that is full or read-only: then it is not known there
+        with suppress(OSError):  # a full or read-only disk misses the update
             await child.setxattr(afr.copies.own_call(), ROOT_LOC, {afr.copies.keys.history: value})

@@ -1,8 +1,9 @@
-"""Deciding what is to stand at a name of which the copies differ.
+"""The rules that decide which object belongs at a directory entry on which the replicas differ.
 
-A name leaves a copy only if it is on record that the volume removed, moved or replaced just this object while the copy
-was away. Whatever else one copy has and another one lacks is joined, because a file that a person put there looks like
-one that should be gone. If the volume has something else at the name, what the person made is kept under another name.
+An entry is removed from a replica only if the change journal shows that the volume removed, moved or replaced that very
+object while the replica was offline. Everything else that one replica has and another lacks is merged, because a file
+created out of band looks just like one that should be gone. If the volume has something else at the name, the
+out-of-band object is saved as a conflict copy.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ from .resolving import Undecided
 
 @frozen
 class Decision:
-    """What is to stand at a name, and what becomes of everything else there.
+    """The object that belongs at a name, and what happens to any other object there.
 
-    `iatt` is the object that stands there (None: nothing), and `by` are the copies that have it. Other objects are
-    removed, except on two groups of copies: on those `beside` the object gets another name, and on those `merged` two
-    directories become one. `chosen`: the policy has decided a conflict.
+    `iatt` is the winning object, or None if the name should not exist, and `by` are the replicas that have it. Other
+    objects are removed, with two exceptions: on the replicas in `beside` the object becomes a conflict copy, and on
+    those in `merged` two directories are merged. `chosen` means that the policy has resolved a split-brain.
     """
 
     iatt: Iatt | None
@@ -46,37 +47,40 @@ class Decision:
     chosen: bool = False
 
     def like(self, iatt: Iatt) -> bool:
-        """Is this the object that is to stand there?"""
+        """Return whether `iatt` is the winning object."""
         mine = self.iatt
         return iatt is mine or (mine is not None and iatt.gfid == mine.gfid and iatt.kind == mine.kind)
 
 
 @define(eq=False)
 class Judge:
-    """Decides about the names of one directory. `sources` are the copies that no copy blames."""
+    """Decides the entries of one directory. `sources` are the replicas that are not blamed."""
 
     healing: Healing
     sources: frozenset[int]
     outcome_unknown: bool
-    """The outcome of a change is unknown, so even the `sources` may differ."""
+    """True if a change is in doubt, so that even the `sources` may differ."""
     missed: OnRecord
     by_hand: set[tuple[bytes, int]] = field(init=False, factory=set)
-    """Names and copies where the object had no gfid before this heal: a person has put it there, not the volume."""
+    """The (name, child) pairs whose object had no gfid before this heal, and so was created out of band."""
     elsewhere: set[tuple[bytes, int]] = field(init=False, factory=set)
-    """Names and copies where a directory stands that belongs at another place. It is never removed."""
+    """The (name, child) pairs that hold a directory which belongs elsewhere. It is never removed."""
     named: frozenset[int] = field(init=False)
-    """The copies of which the record names each change that they missed here. Of others only a count is known:
+    """The replicas for which the journal lists every missed change in this directory.
 
-    - Older versions, and clients of GlusterFS, write no more.
-    - A copy that is being filled may be an old state of itself. The record names only what it missed since it was put
-      in.
-    - A `silent` copy may have lost any change. So may one that is blamed, and has lost its power like all others."""
+    For the others only a count is reliable:
+
+    - Older releases and GlusterFS clients write only the counters.
+    - A resyncing replica may have been rolled back. The journal lists only what it has missed since it was added.
+    - A `silent` replica may have lost any change. So may one that is blamed and has lost power along with all the
+      others.
+    """
     silent: frozenset[int] = field(init=False)
-    """The copies that lost their power, and say nothing about the names here (see `Suspects.silent`)."""
+    """The unclean replicas whose entries in this directory prove nothing (see `Suspects.silent`)."""
     interrupted: frozenset[int] = field(init=False)
-    """See `reads.interrupted`."""
+    """The blamed replicas that went offline during an entry operation (see `interrupted`)."""
     _stood: dict[tuple[int, Gfid], Stood] = field(init=False)
-    """By copy and object: what is on record of it, at any name."""
+    """The journaled pre-images by child and gfid, across all names."""
 
     def __attrs_post_init__(self) -> None:
         named = {child for parts in self.missed.values() for child in parts}
@@ -90,26 +94,33 @@ class Judge:
                 self._stood[child, each.gfid] = self._stood.get((child, each.gfid), each).joined(each)
 
     def outdated(self, name: bytes, child: int) -> bool:
-        """Has the volume changed this name while the copy was away? If nothing tells which names a blamed copy has
-        missed, the answer is yes for all of them."""
+        """Return whether the volume changed this name while the replica was offline.
+
+        If it is not known which names a blamed replica has missed, all of them count as changed.
+        """
         if child not in self.named:
             return child not in self.sources
         return self.missed.get(name, {}).get(child, LACKED) != LACKED
 
     def may_link(self, name: bytes, child: int) -> bool:
-        """May the copy get this name as a second name of an object that it has already? Not if the volume has changed
-        nothing here: then a person has renamed the file on that copy."""
+        """Return whether the replica may get this name as a hard link to an object that it already has.
+
+        It may not if the volume has changed nothing at this name, since the file was then renamed out of band on that
+        replica.
+        """
         return self.outcome_unknown or child in self.interrupted or self.outdated(name, child)
 
     async def decide(self, name: bytes, holding: Mapping[int, Iatt]) -> Decision:
-        """What is to stand at a name. `holding` is what the copies have there. The steps, in their order:
+        """Decide which object belongs at a name, given what each replica is `holding` there.
 
-        1. Every copy has the same object, or a good one has a new file (`_is_new_file`): it stands there.
-        2. What the volume has removed or moved away is left out (`_is_stale`), unless another copy has the same object
-           there and should. If nothing is left, nothing stands there.
-        3. The outcome of a change is unknown, and the good copies differ: `_decide_unknown_outcome`.
-        4. Otherwise an object of the copies that missed no change of this name stands there, and `_join` says what
-           becomes of the others.
+        The steps, in order:
+
+        1. If every replica has the same object, or a good one has a new file (`_is_new_file`), that object wins.
+        2. Objects that the volume has removed or moved away are excluded (`_is_stale`), unless another replica rightly
+           has the same object there. If none is left, the name should not exist.
+        3. If a change is in doubt and the good replicas differ, `_decide_unknown_outcome` decides.
+        4. Otherwise an object wins from the replicas that missed no change of this name, and `_join` decides what
+           happens to the others.
         """
         iatts = list(holding.values())
         if self._is_new_file(name, holding) or (len(holding) == len(self.healing.members) and not conflict(iatts)):
@@ -121,10 +132,10 @@ class Judge:
             return Decision(None, self.sources, beside=frozenset(rest))
         if rest and all([await self._seems_removed(name, child, holding) for child in sorted(rest)]):
             return Decision(None, self.sources, beside=frozenset(rest))
-        if len(holding) == 1 and not stale and not self.outcome_unknown:  # the others have missed that it was made
+        if len(holding) == 1 and not stale and not self.outcome_unknown:  # the others missed its creation
             return Decision(iatts[0], frozenset(holding))
         if len(stale) == len(self.healing.members) and UNKNOWN in self.missed.get(name, {}).values():
-            stale = set()  # each copy only says that the name was changed, and none shows that it was removed
+            stale = set()  # each replica only journals a change of the name; none proves a removal
         right = {iatt.gfid for child, iatt in holding.items() if child not in stale}
         holding = {child: iatt for child, iatt in holding.items() if child not in stale or iatt.gfid in right}
         if not holding:
@@ -141,24 +152,32 @@ class Judge:
         return await self._join(name, good, holding, competitors)
 
     def _is_new_file(self, name: bytes, holding: Mapping[int, Iatt]) -> bool:
-        """True if only one copy has a file here, that copy is good, and it has missed no change of this name. The
-        later steps would decide the same, but more slowly, and most names of a long heal are like this."""
+        """Return whether only one replica has a file here, and it is good and has missed no change of this name.
+
+        This is a fast path for most entries of a large heal. The later steps would decide the same.
+        """
         if len(holding) != 1 or self.outcome_unknown or name.startswith(ASIDE):
             return False
         ((child, iatt),) = holding.items()
         is_good = child in self.sources and child not in self.interrupted
         return is_good and iatt.is_file and child not in self.missed.get(name, ())
 
-    # --- what is stale -----------------------------------------------------------------------------------------------
+    # --- stale entries -----------------------------------------------------------------------------------------------
 
     def _seems_replaced(self, name: bytes, child: int, iatt: Iatt) -> bool:
-        """It must not come back as the present version. But nothing proves that it is an old one, so it is kept."""
+        """Return whether the object on an `interrupted` replica appears to have been replaced.
+
+        It must not come back as the current version. But nothing proves that it is obsolete, so it is kept.
+        """
         is_ours = child in self.interrupted and (name, child) not in self.by_hand
         return is_ours and seems_replaced(iatt, self.missed.get(name, {}).get(child))
 
     async def _seems_removed(self, name: bytes, child: int, holding: Mapping[int, Iatt]) -> bool:
-        """The same if only a brick of GlusterFS that has missed other names lists this one (see `on_record`). The
-        volume has most likely removed the object, and with it the later blocks of a sharded file."""
+        """Return whether the object appears to have been removed, which is handled like `_seems_replaced`.
+
+        That is the case if the name is listed only by a GlusterFS brick that has itself missed other names. The volume
+        has most likely removed the object, and with it the later blocks of a sharded file.
+        """
         if not self.healing.afr.servers or self.missed.get(name, {}).get(child) != NOTHING:
             return False
         for other in sorted(self.named.intersection(self.healing.members) - holders_of(holding[child], holding)):
@@ -167,27 +186,29 @@ class Judge:
         return False
 
     def _changed_it_alone(self, name: bytes, child: int) -> bool:
-        """Is it on record that all other copies have missed a change of this name?"""
+        """Return whether the journal shows that all other replicas have missed a change of this name."""
         others = set(self.healing.members) - {child}
         all_missed = others <= self.named and all(self.outdated(name, other) for other in others)
         return all_missed and not self.healing.afr.copies.quorum.overlaps
 
     async def _is_stale(self, name: bytes, child: int, holding: Mapping[int, Iatt]) -> bool:
-        """Has the volume removed what a copy has at a name, or moved it elsewhere? The cases, in their order:
+        """Return whether the volume has removed or moved the object that a replica has at a name.
+
+        The cases, in order:
 
         1. A killed heal has left it there: yes.
-        2. It had no gfid, so a person has put it there: no.
-        3. One copy decides where the object stands (see `deadlocks`): no on that copy, yes for a directory on others.
-        4. The copy lost its power, and may have lost that the volume removed the object: `_came_back`. If it was
-           `interrupted`: yes, if a good copy has the object; else the record of it at any name counts below.
-        5. No record tells what stood at this name before: `_is_stale_without_record`. The same if the copy is being
-           filled and has another object there: the record may be about a time before its disk was restored. But a file
-           is stale if its own record says that the volume has removed it.
-        6. The volume has changed this name, and a good copy has the object at another one: yes. The copy gets it at its
-           right place. That need not be the object on record: the copy may have come back, got a new file here, and
-           missed that this one was moved, too. But then a copy that has also missed a change of this name proves
-           nothing: the object may have been moved here while that copy was away.
-        7. Otherwise: yes, if it is still exactly what is on record.
+        2. It had no gfid, so it was created out of band: no.
+        3. A leader decides its location (see `choose_leaders`): no on the leader, yes for a directory on the others.
+        4. The replica has lost power, and may have lost the removal of the object: see `_came_back`. If it was
+           `interrupted`: yes if a good replica has the object; otherwise its pre-image under any name is used below.
+        5. The journal has no pre-image for this name: see `_is_stale_without_record`. The same applies if the replica
+           is resyncing and has a different object there, since the journal may refer to a time before its disk was
+           restored. But a file is stale if its own journal shows that the volume removed it.
+        6. The volume has changed this name, and a good replica has the object under another: yes, and the replica will
+           get it at its proper location. It need not be the journaled object: the replica may have returned, received a
+           new file here, and then missed the move of that one too. In that case a replica that also missed a change of
+           this name proves nothing, since the object may have been moved here while it was offline.
+        7. Otherwise: yes, if it still matches the pre-image exactly.
         """
         if name.startswith(ASIDE):
             return True
@@ -209,8 +230,8 @@ class Judge:
             stood = self._stood.get((child, iatt.gfid), stood)
         if stood is None:
             return await self._is_stale_without_record(name, child, iatt)
-        # The object may have been moved to this name just when the copy went. The record then has it at the old name.
-        # A file that was moved here on this copy alone, and that no other copy has any more, is its last version.
+        # The object may have been moved here just as the replica went offline. The journal then has it at the old name.
+        # But a file that was moved here on this replica alone, and that no other has any more, is the last version.
         is_own_move = iatt.is_file and self._changed_it_alone(name, child)
         if not is_own_move or await self.healing.any_has(set(self.healing.members) - {child}, iatt.gfid):
             stood = self._stood.get((child, iatt.gfid), stood)
@@ -227,17 +248,22 @@ class Judge:
         return await self._is_still(child, iatt, stood, holders)
 
     async def _came_back(self, child: int, iatt: Iatt) -> bool:
-        """The same on a `silent` copy, where all is stale that no good copy has. Only what a person has changed since
-        stays: a file that is newer than the record says, and a directory with something new in it."""
+        """Implement `_is_stale` for a `silent` replica, where everything that no good replica has is stale.
+
+        Only later out-of-band changes stay: a file that is newer than its pre-image, and a directory with something new
+        in it.
+        """
         if await self.healing.any_has(self.sources - {child}, iatt.gfid):
             return True
         return await self._is_still(child, iatt, self._stood.get((child, iatt.gfid), UNKNOWN), frozenset((child,)))
 
     async def _is_stale_without_record(self, name: bytes, child: int, iatt: Iatt) -> bool:
-        """The same if no record tells of this name. The cases, in their order:
+        """Implement `_is_stale` for a name that is not journaled.
 
-        1. The copy missed changes, and nothing tells of which names: yes, if a good copy still has the object.
-        2. It is a directory that belongs where another copy has it: yes.
+        The cases, in order:
+
+        1. The replica missed changes, and it is not known which: yes, if a good replica still has the object.
+        2. It is a directory that belongs where another replica has it: yes.
         3. Otherwise: no.
         """
         if self.outdated(name, child):
@@ -247,16 +273,19 @@ class Judge:
         return (name, child) in self.elsewhere
 
     async def _belongs_elsewhere(self, name: bytes, child: int, iatt: Iatt) -> bool:
-        """Does this directory belong to the place that it has on another copy? It can have only one, so one copy
-        decides: the first of these that tells the two apart. Nothing is lost either way.
+        """Return whether this directory belongs at the location that it has on another replica.
 
-        1. The copy that the policy names.
-        2. The copy that did not miss a move by the volume.
-        3. The copy on which a person has moved it last, and not fsck.
-        4. The copy that has the latest change of it, then the first child.
+        A directory has only one location, so one replica wins, by the first of these criteria that separates the two.
+        Nothing is lost either way.
 
-        A copy on which a heal has found the directory at a wrong place already does not count: that heal may have moved
-        it, which is its latest change."""
+        1. The replica that the policy names.
+        2. The replica that did not miss a move by the volume.
+        3. The replica on which it was last moved out of band, not counting moves by fsck.
+        4. The replica with the later ctime, then the first child.
+
+        A replica on which a heal has already found the directory misplaced does not count, since its latest change may
+        be that heal's rename.
+        """
         names, policy, gfid = self.healing.afr.children, self.healing.policy, iatt.gfid
         for source in sorted(set(self.healing.members) - {child}):
             other = await self.healing.found_on(source, gfid)
@@ -276,13 +305,13 @@ class Judge:
                 continue
             there, here = await self.moved_at(source, gfid), await self.moved_at(child, gfid)
             if not (missed_here or there or here == MOVED_BY_FSCK or source in self._current()):
-                continue  # it may have missed a move by a client of GlusterFS, which names none
+                continue  # it may have missed a move by a GlusterFS client, which journals none
             if (there, other.ctime_ns, -source) > (here, iatt.ctime_ns, -child):
                 return True
         return False
 
     async def _has_at_old_name(self, child: int, gfid: Gfid) -> bool:
-        """Does the copy have the directory at a name here from which the volume has moved it?"""
+        """Return whether the replica has the directory at a name here from which the volume has moved it."""
         for name, parts in self.missed.items() if (child, gfid) in self._stood else ():
             is_old = child in parts and any(each.gfid == gfid for each in parts[child].each)
             if is_old and await self._has_at(child, name, gfid):
@@ -295,7 +324,7 @@ class Judge:
         return found is not None and found.iatt.gfid == gfid
 
     async def _missed_move_to_place_on(self, source: int, gfid: Gfid, child: int) -> bool:
-        """Did the volume put the directory where `source` has it, while `child` was away?"""
+        """Return whether the volume moved the directory to its location on `source` while `child` was offline."""
         healing = self.healing
         try:
             place = await healing.run.whereabouts.find(healing.child(source), healing.call, gfid)
@@ -307,7 +336,7 @@ class Judge:
         return missed.get(child, LACKED) != LACKED
 
     async def moved_at(self, child: int, gfid: Gfid) -> int:
-        """When a person has moved a directory on this copy; 0 if that is not known."""
+        """Return when a directory was moved out of band on this replica, `MOVED_BY_FSCK`, or 0 if unknown."""
         asking = self.healing.call.with_xdata({MOVED_BY_HAND_KEY: 1})
         outcomes = await self.healing.on_each([child], Translator.lookup, asking, Loc(gfid))
         found = outcomes[child].value
@@ -317,13 +346,15 @@ class Judge:
         return int(value) if isinstance(value, bytes) and value.isdigit() else 0
 
     def _current(self) -> set[int]:
-        """The copies that have missed no change that the volume made in this directory."""
+        """Return the replicas that have missed none of the volume's changes in this directory."""
         missed = {child for parts in self.missed.values() for child, stood in parts.items() if stood != LACKED}
         return ((set(self.healing.members) & self.named) - missed) | self.sources
 
     async def _is_still(self, child: int, iatt: Iatt, stood: Stood, holders: frozenset[int]) -> bool:
-        """Is this exactly what the volume removed? For a directory that must be true of everything in it. `holders`:
-        the copies that have it at this name. They prove nothing for each other."""
+        """Return whether the object is exactly what the volume removed, including everything in a directory.
+
+        `holders` are the replicas that have it at this name. They prove nothing about each other.
+        """
         still = await is_what_it_missed(self.healing.afr, child, iatt, stood)
         if not still or await self._knows_better(child, iatt.gfid, holders):
             return False
@@ -341,8 +372,10 @@ class Judge:
         return True
 
     async def _knows_better(self, child: int, gfid: Gfid, holders: frozenset[int]) -> bool:
-        """Has the object taken a change that all good copies missed? That cannot be if any two quorums share a
-        child."""
+        """Return whether the object has a change that all good replicas missed.
+
+        That is impossible if any two quorums overlap.
+        """
         others = self.healing.witnesses(holders, self.sources)
         if self.healing.afr.copies.quorum.overlaps or not others:
             return False
@@ -351,13 +384,16 @@ class Judge:
         record = Record.read(keys, reply.xdata)
         return all(any(record.pending[other]) for other in others)
 
-    # --- what stands -------------------------------------------------------------------------------------------------
+    # --- choosing the winner -----------------------------------------------------------------------------------------
 
     async def _decide_unknown_outcome(
         self, name: bytes, good: Mapping[int, Iatt], holding: Mapping[int, Iatt]
     ) -> Decision:
-        """Decide after a change of which the outcome is unknown. Both results are allowed, as no caller was told of a
-        success. But no object may be lost, and a moved one has only one place. So `standing` lets the copies vote."""
+        """Decide a name after an in-doubt change, by a vote of the replicas (see `standing`).
+
+        Either result is allowed, since no caller was told that the change succeeded. But no object may be lost, and a
+        moved one must end up in only one location.
+        """
         copies = {gfid: await self._copies_at_any_name(gfid) for gfid in {iatt.gfid for iatt in good.values()}}
         majority, took_part = self.healing.afr.copies.quorum.majority, taking_part(self.healing.copies)
         gfid, by = standing(good, copies, self.sources, majority, took_part)
@@ -368,12 +404,14 @@ class Judge:
         return Decision(good[min(by)], by, frozenset(beside))
 
     async def _may_not_go(self, name: bytes, child: int, holding: Mapping[int, Iatt], winner: Iatt) -> bool:
-        """Is an object that has lost the vote kept beside? The cases, in their order:
+        """Return whether an object that has lost the vote must be saved as a conflict copy.
 
-        1. It had no gfid, so a person has put it there: yes.
-        2. Another copy has it at another name, where this one gets it, too: no.
-        3. It is a directory: if it has names. A rename replaces only an empty one.
-        4. It is a file: if it was written long after the change, or if nothing shows that a rename has replaced it.
+        The cases, in order:
+
+        1. It had no gfid, so it was created out of band: yes.
+        2. Another replica has it under another name, where this one will get it too: no.
+        3. It is a directory: yes if it has entries, since a rename replaces only an empty one.
+        4. It is a file: yes if it was written long after the change, or if nothing shows that a rename replaced it.
         """
         healing, iatt = self.healing, holding[child]
         if (name, child) in self.by_hand:
@@ -387,8 +425,7 @@ class Judge:
         return iatt.is_file and iatt.size > 0 and not await healing.has(child, winner.gfid)
 
     async def _copies_at_any_name(self, gfid: Gfid) -> dict[int, Copy]:
-        """The copies of an object, in this directory or elsewhere. Those at a place that is known to be wrong are left
-        out."""
+        """Return the copies of an object in any directory, except those known to be misplaced in another one."""
         healing = self.healing
         outcomes = await look_for_moves(healing.afr, healing.call, gfid)
         for outcome in outcomes.values():
@@ -399,22 +436,24 @@ class Judge:
         return {child: copy for child, copy in copies.items() if child not in strays}
 
     def _is_stray(self, child: int, gfid: Gfid) -> bool:
-        """Does the object stand at a wrong place in another directory?"""
+        """Return whether the child has the object misplaced in another directory."""
         place = self.healing.strays.get((child, gfid))
         return place is not None and place.parent != self.healing.gfid
 
     async def _join(
         self, name: bytes, good: Mapping[int, Iatt], holding: Mapping[int, Iatt], competitors: frozenset[int]
     ) -> Decision:
-        """Let one of the `good` objects stand, and say what becomes of all others at the name. The cases, in their
-        order:
+        """Let one of the `good` objects win, and decide what happens to each other object at the name.
 
-        1. An equal file: it is replaced.
-        2. Both are directories, and neither is `competing`: they become one if both are new. Otherwise the other one
-           is kept beside.
-        3. Anything else on a good or a competing copy: a conflict, which the policy decides. What loses is kept beside,
-           unless it is to be discarded. SplitBrain: there is no policy, or it cannot tell.
-        4. Anything else: it is kept beside.
+        The cases, in order:
+
+        1. An identical file is replaced.
+        2. If both are directories and neither is `competing`, they are merged if both are new. Otherwise the other one
+           is saved as a conflict copy.
+        3. Anything else on a good or competing replica is a split-brain, which the policy resolves. The loser is saved
+           as a conflict copy, unless the policy discards it. Raises SplitBrain if there is no policy or it cannot
+           decide.
+        4. Anything else is saved as a conflict copy.
         """
         first, healing = await self._first_of(name, good), self.healing
         versions = {child: iatt for child, iatt in holding.items() if child in good or child in competitors}
@@ -424,15 +463,17 @@ class Judge:
             merged, other = await self._compared(first, holding, competitors)
             other = frozenset() if healing.policy.discard else other
         by = holders_of(first, holding)
-        # The policy may have sent the other directory back to the place from which it was moved here.
+        # The policy may have sent the other directory back to where it was moved from.
         chosen = chosen or any(healing.name(child) == healing.policy.source for child in by & competitors)
         apart = frozenset([child for child in merged if await self._has_own_past(name, child, holding, first)])
         return Decision(first, by, beside=other | apart, merged=merged - apart, chosen=chosen)
 
     async def _first_of(self, name: bytes, good: Mapping[int, Iatt]) -> Iatt:
-        """The object of the first copy, unless that is a person's copy of another one. The original stands then:
+        """Return the object of the first replica, or the original if that object is an out-of-band duplicate.
 
-        - The person has moved it away. If it lost the name, it would wait to be moved to a place outside the brick.
+        The original wins in two cases:
+
+        - It was moved away out of band. If it lost the name, it would wait to be moved to a location outside the brick.
         - The volume has appended to it since.
         """
         model, *others = sorted(good)
@@ -447,12 +488,14 @@ class Judge:
         return first
 
     async def _has_own_past(self, name: bytes, child: int, holding: Mapping[int, Iatt], first: Iatt) -> bool:
-        """Must a copy's directory stay apart from the `first` one? Yes if the volume has removed it, if a copy has
-        one of the two at another place, or if each has taken the place of the same older one. As one, they would show
-        two versions together."""
+        """Return whether a replica's directory must not be merged with the directory `first`.
+
+        That is so if the volume has removed it, if a replica has either of the two at another location, or if both have
+        replaced the same older directory. Merged, they would show two versions together.
+        """
         healing, own = self.healing, holding[child].gfid
         if await self._has_at(child, hidden_name(name, first.gfid), first.gfid):
-            return False  # a killed heal has begun to join them
+            return False  # a killed heal has already begun to merge them
         without = set(healing.members) - holders_of(holding[child], holding)
         is_elsewhere = await healing.has(child, first.gfid) or await healing.any_has(without, own)
         is_successor = are_successors(self.missed.get(name, {}), child, holders_of(first, holding))
@@ -460,7 +503,7 @@ class Judge:
         return is_elsewhere or is_removed or is_successor
 
     def _chosen(self, name: bytes, good: Mapping[int, Iatt]) -> Iatt:
-        """The object that the policy chooses. SplitBrain: there is no policy, or it cannot tell."""
+        """Return the object that the policy chooses. Raises SplitBrain if there is no policy or it cannot decide."""
         healing, gfids = self.healing, dict.fromkeys(good[child].gfid for child in sorted(good))
         groups = [frozenset(child for child, iatt in good.items() if iatt.gfid == gfid) for gfid in gfids]
         try:
@@ -476,8 +519,10 @@ class Judge:
     async def _compared(
         self, first: Iatt, holding: Mapping[int, Iatt], competitors: frozenset[int]
     ) -> tuple[frozenset[int], frozenset[int]]:
-        """The copies that have another directory there, which may be joined with this one; and those that have
-        something else: neither this object nor an equal file."""
+        """Classify the replicas that have an object other than `first` at the name.
+
+        Return those with a directory that may be merged with it, and those with anything else but an identical file.
+        """
         merged, other = set[int](), set[int]()
         model = next(child for child, iatt in holding.items() if iatt is first)
         for child, iatt in holding.items():
@@ -490,7 +535,7 @@ class Judge:
         return frozenset(merged), frozenset(other)
 
     async def _alike(self, one: int, two: int, holding: Mapping[int, Iatt]) -> bool:
-        """Is the file of the second copy equal to that of the first, or the beginning of it?"""
+        """Return whether the file on replica `two` equals that on replica `one`, or is a prefix of it."""
         files: Collection[int] = (one, two)
         if any([await has_more_blocks(self.healing, child, holding[child].gfid) for child in files]):
             return False  # only the first blocks could be compared
@@ -499,5 +544,5 @@ class Judge:
 
 
 def holders_of(iatt: Iatt, holding: Mapping[int, Iatt]) -> frozenset[int]:
-    """The copies that have this object at a name."""
+    """Return the replicas in `holding` that have this object."""
     return frozenset(child for child, each in holding.items() if each.gfid == iatt.gfid)

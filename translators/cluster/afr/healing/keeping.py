@@ -1,8 +1,8 @@
-"""Keeping what a person made on one copy where the volume has something else: it gets another name beside.
+"""Conflict copies: saving, under another name, what one replica has where the volume has something else.
 
-It is then a file like any other, and the other copies get it, too. So `report.conflict-b-2025-12-31.odt` stands beside
-`report.odt`. It ends as before, because programs tell by that what a file is. A part of a table is named so that its
-readers skip it (see `version_of`).
+A conflict copy is an ordinary file and is replicated like any other. For example, `report.conflict-b-2025-12-31.odt`
+appears next to `report.odt`. The extension is kept because applications identify files by it. A part file of a table is
+named so that the table's readers skip it (see `version_of`).
 """
 
 from __future__ import annotations
@@ -29,8 +29,7 @@ from .healing import Healing
 from .versions import remember_versions
 
 CAPABILITY = "security.capability"
-"""The extended attribute that lets a program do more than its caller may. Each write and each change of owner removes
-it."""
+"""The xattr that holds file capabilities. Every write and every change of owner removes it."""
 
 
 async def set_attributes(
@@ -60,14 +59,13 @@ async def set_attributes(
 
 
 async def keep_name_beside(healing: Healing, child: int, name: bytes) -> bytes:
-    """Rename what one copy has at a name of the directory that is healed. Returns the new name."""
+    """Rename one replica's entry of the directory being healed to a conflict name, and return that name."""
     beside = await _free_name(healing, child, Loc(parent=healing.gfid, name=name))
     return await _renamed(healing, child, name, beside)
 
 
 async def to_free_name(healing: Healing, child: int, name: bytes, wanted: bytes) -> bytes:
-    """Rename what one copy has at a name of the directory that is healed: to the wanted name, or beside it if that is
-    taken. Returns the new name."""
+    """Rename one replica's entry to `wanted`, or to a conflict name if that is taken. Return the new name."""
     at = Loc(parent=healing.gfid, name=wanted)
     free = await _free_name(healing, child, at) if await _is_taken(healing, at) else wanted
     return await _renamed(healing, child, name, free)
@@ -80,8 +78,11 @@ async def _renamed(healing: Healing, child: int, name: bytes, new: bytes) -> byt
 
 
 async def keep_bytes_beside(healing: Healing, child: int) -> Gfid:
-    """Before a copy of a file is overwritten: put what it holds into a new file. Returns the directory of that file,
-    which has to be healed, because the other copies lack the name. ENOSPC: nothing has changed."""
+    """Save a replica's contents of a file as a conflict copy, before they are overwritten.
+
+    Return the parent directory, which needs healing because the other replicas lack the new entry. After ENOSPC nothing
+    has changed.
+    """
     place = await healing.place_on(child)
     parent, iatt = Loc(place.parent), healing.copies[child].iatt
     try:
@@ -99,8 +100,11 @@ async def keep_bytes_beside(healing: Healing, child: int) -> Gfid:
 
 
 async def replace_symlink(healing: Healing, child: int, target: bytes, discard: bool) -> Gfid:
-    """Give a symlink another target on one copy. No fop changes a target, so the symlink is made anew. The old one is
-    kept beside, unless it is to be discarded. Returns its directory, which has to be healed."""
+    """Change the target of a symlink on one replica. Return its parent directory, which needs healing.
+
+    No fop changes a target, so the symlink is recreated. The old one is saved as a conflict copy unless `discard` is
+    set.
+    """
     place = await healing.place_on(child)
     node, call = healing.child(child), healing.call
     if not discard:
@@ -114,14 +118,14 @@ async def replace_symlink(healing: Healing, child: int, target: bytes, discard: 
 
 
 async def _owe_name(healing: Healing, child: int, new: Loc) -> None:
-    """Before a name is made on this copy alone: put on record that the others lack it."""
+    """Journal that the other replicas lack an entry, before it is created on this one alone."""
     others = [other for other in range(len(healing.afr.copies.keys.pending)) if other != child]
     missed = [Missed(new.name, copy_tag(healing.afr.copies.keys.pending[other]), LACKED) for other in others]
     await healing.add(child, Loc(new.parent), healing.afr.copies.keys.owed(others, [Kind.ENTRY]), missed)
 
 
 async def give_own_gfid(healing: Healing, child: int, name: bytes, iatt: Iatt, new: Gfid) -> Iatt:
-    """Replace the file at a name of the directory that is healed by an equal one with a new gfid."""
+    """Replace a file in the directory being healed with an identical one that has the gfid `new`."""
     node, at = healing.child(child), Loc(parent=healing.gfid, name=name)
     async with _copied(healing, child, healing.loc, iatt, new) as unfinished:
         await node.rename(healing.call, unfinished, at)
@@ -130,8 +134,10 @@ async def give_own_gfid(healing: Healing, child: int, name: bytes, iatt: Iatt, n
 
 @asynccontextmanager
 async def _copied(healing: Healing, child: int, parent: Loc, iatt: Iatt, new: Gfid) -> AsyncIterator[Loc]:
-    """Copy a file on one child. The copy is complete and synced, and has a name that no client sees. The caller renames
-    it."""
+    """Duplicate a file on one child and yield the hidden location of the duplicate, for the caller to rename.
+
+    The duplicate is complete and synced by then.
+    """
     node, call = healing.child(child), healing.call
     unfinished = Loc(parent=parent.gfid, name=COPYING + new.hex().encode())
     await node.mknod(call.with_xdata({"gfid-req": new}), unfinished, stat.S_IFREG | 0o600, 0, 0)
@@ -139,7 +145,7 @@ async def _copied(healing: Healing, child: int, parent: Loc, iatt: Iatt, new: Gf
         await _copy(node, call, iatt.gfid, new, iatt.size)
         found = await node.lookup(call.with_xdata({"list-xattr": 1}), Loc(iatt.gfid))
         xattrs = own_xattrs(healing.afr.copies.keys, found.xdata or {})
-        of_the_old = ("trusted.afr.", *KEPT_FROM_ABOVE)  # it speaks of the object with the old gfid
+        of_the_old = ("trusted.afr.", *KEPT_FROM_ABOVE)  # these describe the old gfid's object
         wanted = {name: value for name, value in xattrs.items() if not name.startswith(of_the_old)}
         await set_attributes(healing, child, Loc(new), iatt, wanted, {})
         await node.fsync(call, Fd(new, os.O_RDWR), 0)
@@ -154,18 +160,21 @@ async def _copy(node: Translator, call: Call, old: Gfid, new: Gfid, size: int) -
     source, target, offset = Fd(old, os.O_RDONLY), Fd(new, os.O_RDWR), 0
     await node.ftruncate(call, target, size)
     while offset < size:
-        await anyio.lowlevel.checkpoint()  # else other tasks would not run while a brick answers at once
+        await anyio.lowlevel.checkpoint()  # yield, since a local brick may never suspend
         data = (await node.readv(call, source, min(BLOCK_BYTES, size - offset), offset)).data
         if not len(data):
             raise fail(errno.EIO, f"{node.name} ends at {offset}, not at {size} bytes")
-        if any(data):  # a hole stays one
+        if any(data):  # preserve holes
             await write_in_full(node, call, target, data, offset)
         offset += len(data)
 
 
 async def _free_name(healing: Healing, child: int, at: Loc) -> bytes:
-    """`name.conflict-b-2025-12-31.jpg`, or the same with -2, -3 and so on, if a copy that is up has that name. From now
-    on `status` looks for it."""
+    """Return an unused conflict name, and add it to the list that `status` checks.
+
+    The form is `name.conflict-b-2025-12-31.jpg`, with -2, -3 and so on after the date if an online replica has that
+    name.
+    """
     day = time.strftime("%Y-%m-%d", time.gmtime(healing.afr.seams.clock.time_ns() // 10**9))
     copy = healing.name(child).replace("/", "-")[:64]
     for number in range(1, 1000):

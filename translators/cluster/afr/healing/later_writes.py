@@ -1,10 +1,10 @@
-"""Files that were written long after a change of unknown outcome: a person has done that, on the disk itself.
+"""Detection of out-of-band writes made long after an in-doubt change.
 
-After such a change a rule picks one copy, as no caller was told of a success. But the rule may drop only what that
-change has done. Someone whose program was killed may well go on with the files of one disk.
+After such a change a rule picks one copy, since no caller was told of a success. But the rule may discard only the
+effects of that change. A user whose process was killed may well continue working on the files of one disk.
 
-The times decide only whether a version is kept beside, never which one is right. So a wrong clock loses nothing that
-the rule would keep.
+Timestamps decide only whether a version is saved as a conflict copy, never which one wins. So a wrong clock loses
+nothing that the rule would keep.
 """
 
 from __future__ import annotations
@@ -18,13 +18,15 @@ from ..verdict import witnessed
 from .healing import Healing
 
 LATER_NS = 60 * 10**9
-"""The volume's own change reaches the copies within this time, also on a server that hangs until it is given up."""
+"""The volume's own change reaches every replica within this time, even a server that hangs until it times out."""
 
 
 async def was_written_later(healing: Healing, kind: Kind, child: int, file: Iatt) -> bool:
-    """Was this file of a copy written long after the unknown change of the object that is healed? Each copy that has
-    its mark was changed at that time or after it, so the earliest ctime of these tells the time best."""
-    written_ns = min(file.mtime_ns, file.ctime_ns)  # a program may set an mtime in the future
+    """Return whether a replica's file was written long after the in-doubt change of the object being healed.
+
+    Each copy that saw the change was modified then or later, so the earliest of their ctimes is the best estimate.
+    """
+    written_ns = min(file.mtime_ns, file.ctime_ns)  # a client may set an mtime in the future
     for marked in (each for each, count in witnessed(healing.copies, kind).items() if count):
         later_ns = written_ns - healing.copies[marked].iatt.ctime_ns
         if later_ns > LATER_NS and later_ns - await _most_ahead(healing, child, marked) > LATER_NS:
@@ -33,7 +35,7 @@ async def was_written_later(healing: Healing, kind: Kind, child: int, file: Iatt
 
 
 async def _most_ahead(healing: Healing, one: int, other: int) -> int:
-    """How far the clock of one copy may be ahead of that of another, in ns."""
+    """Return an upper bound, in ns, for how far the clock of replica `one` is ahead of that of `other`."""
     clocks = healing.afr.clocks
     if one == other:
         return 0

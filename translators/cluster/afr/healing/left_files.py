@@ -1,6 +1,7 @@
-"""Files that a person has moved out of the only disks that had them.
+"""Cleanup after files that were moved, out of band, out of the only bricks that had them.
 
-Their marks say that other copies lack them, but no directory has a name for them. So their heal would wait for ever.
+Their counters say that other replicas lack them, but no directory entry refers to them, so their heal would stay
+pending forever.
 """
 
 from __future__ import annotations
@@ -22,8 +23,10 @@ log = logging.getLogger("volgraph.afr")
 
 
 async def forget_left_files(afr: ReplicaSet, run: Run, gfids: Iterable[Gfid]) -> list[Gfid]:
-    """Take the marks off those of the objects that are such files, and return these. If a person moves one back, it is
-    a file that one copy alone has."""
+    """Clear the counters of those `gfids` that have left their bricks, and return them.
+
+    If one is moved back later, it is treated like any file that only one replica has.
+    """
     if not is_local(afr) or len(copies_below(afr)) != len(afr.copies.up):
         return []
     walks, left, missed = [*map(Walk, afr.children)], list[Gfid](), list[Collection[int]]()
@@ -35,7 +38,7 @@ async def forget_left_files(afr: ReplicaSet, run: Run, gfids: Iterable[Gfid]) ->
             if not 0 < len(copies) < len(walks) or any(copy.iatt.is_dir for copy in copies.values()):
                 continue
             if not lacking(copies).isdisjoint(copies):
-                continue  # a walk may miss a file that a caller moves, and then an old copy would count as good
+                continue  # the walk may miss a file being moved, and a stale copy would then count as good
             if not any([await walks[child].to(healing.call, gfid) for child in copies]):
                 for kind in Kind:
                     await take_back_marks(healing, kind)

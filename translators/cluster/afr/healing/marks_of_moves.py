@@ -1,7 +1,7 @@
-"""Taking back the marks that say that a copy missed the move of an object to another directory.
+"""Clearing of the counters that blame a replica for a missed move between directories.
 
-Such marks are on the object, and no record tells which directories the move concerned. So they stay until all other
-marked objects are healed. By then both directories are healed, too.
+These counters are on the moved object, and nothing records which directories were involved. So they stay until every
+other object with counters is healed, which includes both directories.
 """
 
 from __future__ import annotations
@@ -20,16 +20,18 @@ from .healing import Healing
 
 
 def speaks_of_moves(healing: Healing) -> bool:
-    """Does a copy say that another copy missed a move of this object?"""
+    """Return whether any copy blames a replica for a missed move of this object."""
     return any(Record.of_moves(healing.afr.copies.keys, xattrs).marked for xattrs in healing.xattrs.values())
 
 
 async def forget_moves(
     afr: ReplicaSet, call: Call, gfids: Collection[Gfid], heal_the_rest: Callable[[], Awaitable[bool]]
 ) -> None:
-    """Take back the marks about moves of these objects, unless `heal_the_rest` leaves marked objects. It is called
-    after the marks are read, so that newer marks stay. Only one healer does this at a time, as two would take back the
-    same marks twice."""
+    """Clear the move counters of these objects, provided that `heal_the_rest` leaves nothing unhealed.
+
+    It is called after the counters have been read, so that newer blame stays. Only one healer does this at a time,
+    since two would subtract the same values twice.
+    """
     everywhere, domain = range(len(afr.children)), f"{afr.name}:moves"
     try:
         async with held(afr, everywhere, call, InodeLock.for_metadata(ROOT_LOC), domain, wait=False):
@@ -44,7 +46,7 @@ async def forget_moves(
 
 
 async def _marks_of(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Record]:
-    """By child, what it says of the object's moves; only where there is a mark."""
+    """Return the move counters of an object on each child that has any."""
     outcomes = await look_for_moves(afr, call, gfid)
     for outcome in outcomes.values():
         if outcome.error is not None and outcome.errno not in ABSENT:
@@ -58,5 +60,5 @@ async def _take_back(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, record
     try:
         await afr.children[child].xattrop(call, Loc(gfid), XattropKind.ADD_ARRAY, values)
     except OSError as error:
-        if error.errno not in ABSENT:  # else the object was removed meanwhile, with its marks
+        if error.errno not in ABSENT:  # otherwise the object is gone, along with its counters
             raise

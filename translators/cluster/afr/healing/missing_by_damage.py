@@ -1,7 +1,8 @@
-"""What a copy misses only because its disk finds something damaged (see `damage`).
+"""Detection of replicas that are stale only in objects which their file system reports as damaged.
 
-The others blame such a copy until the disk is repaired. A copy that is blamed takes no part alone, as it may hold old
-versions. But nobody can read what is damaged. So one damaged file must not keep the whole copy out.
+The other replicas blame such a replica until its disk is repaired, and a blamed replica may not serve alone because it
+may hold old versions. But a damaged object cannot be read at all, so one damaged file must not keep the whole replica
+from serving.
 """
 
 from __future__ import annotations
@@ -24,12 +25,14 @@ from .forecast import DIRECTORIES_MAX, NAMES_MAX
 from .whereabouts import path_of_directory
 
 LOOKED_AT_MAX = 100
-"""A copy that misses more objects than that is not asked about each of them."""
+"""If a replica has missed more objects than this, they are not checked individually."""
 
 
 async def lacks_only_damaged(afr: ReplicaSet, child: int) -> bool:
-    """Is all that the others blame a copy for damaged there? Then nobody can take it for the right version, and the
-    rest of the copy is up to date."""
+    """Return whether everything that a replica is blamed for is damaged on it.
+
+    No reader can then mistake those objects for current versions, and the rest of the replica is up to date.
+    """
     call, absent, damaged, out_of_reach = afr.copies.own_call(), set[Gfid](), set[Gfid](), set[Gfid]()
     roots = await look(afr, call, ROOT_LOC, {COUNT_KEY: COUNT_VALUE})
     if any((root.reply.xdata or {}).get(COUNT_KEY, LOOKED_AT_MAX) > LOOKED_AT_MAX for root in roots.values()):
@@ -65,10 +68,10 @@ async def lacks_only_damaged(afr: ReplicaSet, child: int) -> bool:
 
 
 async def _inside(afr: ReplicaSet, gfid: Gfid, child: int) -> set[Gfid]:
-    """What the other copies have in a directory."""
+    """Return the objects that the replicas other than `child` have in a directory."""
     others, found = [other for other in afr.copies.children_up() if afr.copies.index[other] != child], set[Gfid]()
     for other in others:
-        with suppress(OSError):  # it is no directory
+        with suppress(OSError):  # not a directory
             found |= {iatt.gfid for iatt in await inside(other, afr.copies.own_call(), gfid)}
     return found
 
@@ -82,8 +85,10 @@ async def _can_list(afr: ReplicaSet, directory: Gfid, child: int) -> bool:
 
 
 async def _damaged_in(afr: ReplicaSet, directory: Gfid, child: int) -> set[Gfid]:
-    """What other copies have at the names that are on record of this one, and that are damaged there. Empty: it has
-    missed other names, too."""
+    """Return the directory and the other replicas' objects at the journaled names that are damaged on `child`.
+
+    Return an empty set if the child has missed other names too.
+    """
     call, found, others = afr.copies.own_call(), {directory}, list[Gfid | None]()
     names = [name for name, copies in (await missed_by_copies(afr, call, directory)).items() if child in copies]
     for name in names if len(names) <= LOOKED_AT_MAX else ():
@@ -93,7 +98,7 @@ async def _damaged_in(afr: ReplicaSet, directory: Gfid, child: int) -> set[Gfid]
         gfids = {outcome.value.iatt.gfid for outcome in outcomes.values() if outcome.value is not None}
         by_gfid = [await look(afr, call, Loc(gfid)) for gfid in gfids]
         errors = [here.errno, *(each[child].errno for each in by_gfid if child in each)]
-        if DAMAGED.isdisjoint(errors):  # has it what it could not move to a damaged name?
+        if DAMAGED.isdisjoint(errors):  # it may hold an object that could not move to a damaged name
             others.append(here.value.iatt.gfid if here.value is not None and not gfids else None)
         else:
             found |= gfids
@@ -101,7 +106,7 @@ async def _damaged_in(afr: ReplicaSet, directory: Gfid, child: int) -> set[Gfid]
 
 
 async def damaged_names(afr: ReplicaSet, directories: Sequence[Gfid]) -> dict[str, tuple[str, ...]]:
-    """By copy, the paths that its disk finds damaged, as far as they are on record and found quickly."""
+    """Return the damaged paths of each replica, as far as they are journaled and cheap to find."""
     call, found = afr.copies.own_call(), dict[str, tuple[str, ...]]()
     for directory in directories[:DIRECTORIES_MAX]:
         missed = await first_missed(afr, call, directory)

@@ -1,19 +1,19 @@
-"""Small files that copies lack, made there with their contents.
+"""Batch creation of missing small files together with their contents.
 
-A heal makes most objects empty, and fills them later. For a small file that takes twenty fops, and most files that a
-new disk lacks are small. So they are made whole, many at once, while their directory is healed:
+A heal normally creates an object empty and fills it later. That takes twenty fops for a small file, and most files that
+a new disk lacks are small. So they are created complete, in batches, while their directory is healed:
 
-1. Lock the files on the copies that have them, against other healers and against changes.
-2. Read each file there, with its attributes. One that is no simple case (see `simple_files`) is left out.
-3. Make it by one `mknod` on the copies that lack it. The new copy says itself that it is not complete: a loss of power
-   may keep its name and lose its bytes.
-4. Let clients change the files again. Other healers still keep off.
-5. Sync what was made, for a whole batch. Then take back the marks that were read in step 2, and that of step 3.
+1. Lock the files against other healers and against clients, on the replicas that have them.
+2. Read each file and its attributes there. Skip any that is not a simple case (see `need_of_missing`).
+3. Create it with a single `mknod` on the replicas that lack it. The new copy is flagged as partial, because a power
+   loss may keep its name and lose its data.
+4. Let clients change the files again. Other healers stay locked out.
+5. Sync the new files, once per batch. Then clear the counters read in step 2 and the flag of step 3.
 
-A copy that is made like this was never blamed by this heal, and needs no blame: if the healer is killed, the new copy
-says itself that it has to be looked at.
+This heal never blames such a copy, and need not: if the healer is killed, the copy's own flag brings it to the next
+heal.
 
-A file that is left out, or that meets an error, is made empty and filled later.
+A file that is skipped or hits an error is created empty and filled later.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from .small_files import AT_ONCE, BATCH_MAX, Batch, SmallFile, can_heal_many
 
 @frozen
 class MissingFile:
-    """A file that some children lack at its place."""
+    """A file that some children lack at its proper location."""
 
     gfid: Gfid
     place: Loc
@@ -47,25 +47,28 @@ class MissingFile:
 
 
 def can_make_whole(afr: ReplicaSet, run: Run) -> bool:
-    """May small files be made with their contents? Not if a child does not know how, or is to hold no bytes; nor if the
-    spec leaves out a copy: what that one misses has to be told to the new copies, too."""
+    """Return whether small files may be created together with their contents.
+
+    They may not if a child does not support that or is an arbiter. Nor if the spec omits a replica, since what that
+    replica has missed must be journaled on the new copies too.
+    """
     return can_heal_many(afr, run) and afr.whole_files and not afr.copies.left_out
 
 
 @define(eq=False)
 class MissingFiles(Batch):
-    """The missing files of one directory. Its names must be locked."""
+    """Creates the missing files of one directory, whose entries must be locked."""
 
     healed: list[HealedFile] = field(init=False, factory=list)
-    """The files that are equal on all copies now."""
+    """The files that are now in sync on all replicas."""
     begun: set[Gfid] = field(init=False, factory=set)
-    """The files that were made on any child, healed or not."""
+    """The files that were created on any child, whether healed or not."""
     _missing: dict[Gfid, MissingFile] = field(init=False, factory=dict)
     _refused: bool = field(init=False, default=False)
-    """A brick can make no file whole in this directory."""
+    """True if a brick cannot create files with their contents in this directory."""
 
     async def make(self, files: Iterable[MissingFile]) -> set[tuple[bytes, int]]:
-        """Steps 1 to 4. Returns the names that were made, with the child."""
+        """Run steps 1 to 4. Return the (name, child) pairs that were created."""
         made, left = set[tuple[bytes, int]](), iter(files)
         while not (self._refused or self.run.makes_none_whole) and (some := list(islice(left, AT_ONCE))):
             self._missing = {each.gfid: each for each in some}
@@ -77,7 +80,7 @@ class MissingFiles(Batch):
         return made
 
     async def end(self) -> None:
-        """Step 5. What is not healed by then stays marked, for the heal of the file itself."""
+        """Run step 5. A file that is not healed by then keeps its counters and is healed individually."""
         self.healed += await self.absolve()
         await self.unlock_all()
 

@@ -1,11 +1,11 @@
-"""Objects that a person put into a copy by hand: they have no gfid.
+"""Adoption of objects that were created on a replica out of band, and so have no gfid.
 
-Each gets one when its directory is healed, and is an object like any other from then on. Objects at the same name on
-several copies become one object. Whether their contents are equal is found out later, when that object is healed.
+Each is assigned a gfid when its directory is healed, and is an ordinary object from then on. Objects at the same name
+on several replicas become one object. Their contents are compared later, when that object is healed.
 
-A copy that missed changes is blamed for the contents first. The heal then compares what that copy has, and keeps it
-beside if it differs. But if it has exactly what stood there before the first missed change, nobody has written it: the
-disk was restored from a backup that has no extended attributes.
+A replica that missed changes is first blamed for the contents. The heal then compares its copy and saves it as a
+conflict copy if it differs. The exception is a copy that exactly matches the pre-image of the first missed change. That
+one was not edited: the disk was restored from a backup without xattrs.
 """
 
 from __future__ import annotations
@@ -34,23 +34,27 @@ from .keeping import give_own_gfid
 
 @define(eq=False)
 class Adoption:
-    """Gives gfids to what was put into one directory. `found` is called with each object that has to be healed because
-    of it."""
+    """Assigns gfids to the out-of-band objects in one directory.
+
+    `found` is called with each object that needs healing as a result.
+    """
 
     healing: Healing
     judge: Judge
     found: Callable[[Gfid], None]
     changed: bool = field(init=False, default=False)
     damaged: dict[bytes, set[int]] = field(init=False, factory=dict)
-    """By name, the children on which something damaged stands there."""
+    """By name, the children on which that entry is damaged."""
     unusable: dict[bytes, dict[int, int | None]] = field(init=False, factory=dict)
     """By name and child, the errno of an entry that the brick cannot use (see `UNUSABLE`)."""
     without_gfid: set[bytes] = field(init=False, factory=set)
     """The names at which an object got no gfid, because another child's entry is damaged or unusable."""
 
     async def at(self, name: bytes) -> dict[int, Iatt]:
-        """What each child has at one name; objects without a gfid are left out. They get one when the whole directory
-        is healed."""
+        """Return each child's object at one name.
+
+        Objects without a gfid are omitted. They get one when the whole directory is healed.
+        """
         holding: dict[int, Iatt] = {}
         for child in self.healing.members:
             with suppress(FileNotFoundError), self._noting_unusable(name, child):
@@ -61,7 +65,7 @@ class Adoption:
         return holding
 
     async def names(self) -> dict[bytes, dict[int, Iatt]]:
-        """By name, what each child has there. Objects without a gfid get one."""
+        """Return each child's object at every name, assigning gfids to those that have none."""
         healing = self.healing
         holders: dict[bytes, dict[int, Iatt]] = {}
         nameless: dict[bytes, dict[int, int]] = {}
@@ -76,7 +80,7 @@ class Adoption:
                 try:
                     iatt = entry.iatt or await attributes_of(healing.child(child), healing.call, place)
                 except FileNotFoundError:
-                    continue  # a program on the disk itself has renamed or removed it since
+                    continue  # renamed or removed out of band since the listing
                 except OSError as error:
                     if error.errno in UNUSABLE:
                         self.unusable.setdefault(entry.name, {})[child] = error.errno
@@ -108,7 +112,10 @@ class Adoption:
             self.unusable.setdefault(name, {})[child] = error.errno
 
     async def _listed(self, child: int) -> list[Entry]:
-        """Damaged: the disk cannot list the directory. The next pass goes on without this copy, if it may."""
+        """List the directory on one child.
+
+        Raises Damaged if its file system cannot. The next pass continues without this replica, if that is allowed.
+        """
         healing = self.healing
         try:
             return await entries_of(healing.child(child), healing.call, healing.gfid, attributes=True)
@@ -120,8 +127,11 @@ class Adoption:
         raise healing.damage()
 
     async def _part_backups(self, name: bytes, kinds: dict[int, int], holders: dict[bytes, dict[int, Iatt]]) -> None:
-        """Some editors rename the old file to `name~`, and write a new one. Give such a backup a gfid of its own: then
-        the new file can get the old one, and is an edit like any other."""
+        """Give an editor's backup file a gfid of its own.
+
+        Some editors rename the old file to `name~` and write a new one. The new file can then take the old gfid and is
+        treated like any other edit.
+        """
         files = {iatt.gfid for iatt in holders.get(name, {}).values() if iatt.is_file and iatt.nlink == 1}
         if len(files) != 1:
             return
@@ -137,12 +147,13 @@ class Adoption:
                     self.healing.afr.rise(ObjectsChanged(self.healing.afr, ((self.healing.gfid, other),)))
 
     async def _adopt(self, name: bytes, kinds: dict[int, int], holding: dict[int, Iatt]) -> None:
-        """Give gfids to the objects at one name that have none. `kinds` are their types by child; `holding` is what the
-        other children have there.
+        """Assign gfids to the objects at one name that have none.
 
-        1. The copies that are up to date have one object there: an object of the same type becomes a copy of it.
-        2. They have none, or several: the nameless objects of one type become one new object.
-        3. An object of another type becomes a new object of its own.
+        `kinds` gives their file types by child, and `holding` the objects that the other children have there.
+
+        1. If the up-to-date replicas have one object there, an object of the same type becomes a copy of it.
+        2. If they have none or several, the objects of one type become a single new object.
+        3. An object of another type becomes a separate new object.
         """
         judge = self.judge
         known = {iatt.gfid: iatt.kind >> 12 for child, iatt in holding.items() if not judge.outdated(name, child)}
@@ -163,7 +174,7 @@ class Adoption:
             iatt = await self._give(child, name, shared if alike else self._new_gfid())
             if iatt is not None and await self._is_one_of(child, iatt, stood):
                 await self.healing.say_it_is_ours(shared, holders, [child])
-            if iatt is None:  # the copy has that object at another name: a person has moved or copied it
+            if iatt is None:  # the replica has that gfid under another name: moved or copied out of band
                 iatt = await self._give(child, name, self._new_gfid())
             if iatt is not None:
                 holding[child] = iatt
@@ -172,22 +183,23 @@ class Adoption:
                 self.found(iatt.gfid)
 
     async def _stood_before(self, name: bytes, child: int, gfid: Gfid) -> list[Stood]:
-        """The files that this copy had here before it missed a change: the one that the volume has replaced since, and
-        the earlier state of the present one."""
+        """Return this replica's pre-images: the file that the volume replaced, and the current file's old state."""
         contents = await missed_by_copies(self.healing.afr, self.healing.call, gfid)
         found = [record.get(child) for record in (self.judge.missed.get(name, {}), contents.get(b"", {}))]
         return [stood for stood in found if stood is not None and stood.size >= 0]
 
     async def _is_one_of(self, child: int, iatt: Iatt, files: Sequence[Stood]) -> bool:
-        """Has the copy one of these files, but for the gfid?"""
+        """Return whether the replica's file matches one of these pre-images, ignoring the gfid."""
         for stood in files:
             if await self.healing.afr.clocks.is_still(child, iatt, attrs.evolve(stood, gfid=iatt.gfid)):
                 return True
         return False
 
     async def _is_blamed(self, child: int, gfid: Gfid) -> bool:
-        """Is this copy blamed for the contents of the object that stood there before? Then a heal would overwrite what
-        a person has put in its place."""
+        """Return whether this replica is blamed for the contents of the object that was at the name before.
+
+        A heal would then overwrite the out-of-band file that has taken its place.
+        """
         healing = self.healing
         copies = copies_of(healing.afr.copies.keys, await look(healing.afr, healing.call, Loc(gfid)))
         return any(copy.record.pending[child][Kind.DATA] for copy in copies.values())
@@ -196,8 +208,10 @@ class Adoption:
         return self.healing.afr.seams.new_gfid()
 
     async def _give(self, child: int, name: bytes, gfid: Gfid) -> Iatt | None:
-        """Have a brick give this gfid to what stands at a name. None: the brick refuses, as another object there has
-        it; or a program on the disk itself has taken the name away."""
+        """Ask a brick to assign this gfid to the object at a name.
+
+        Return None if the brick refuses because another object has the gfid, or if the entry was removed out of band.
+        """
         asking = self.healing.call.with_xdata({"gfid-req": gfid})
         try:
             with self._noting_unusable(name, child):

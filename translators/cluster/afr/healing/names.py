@@ -1,7 +1,7 @@
-"""Healing the names of a directory.
+"""Entry self-heal: bringing the entries of a directory in sync.
 
-First each name is decided by itself (see `judging_names`). Then what is in the way is moved or removed, and what a copy
-lacks is put there.
+First each name is decided separately (see `Judge`). Then objects that are in the way are moved or removed, and missing
+ones are put in place.
 """
 
 from __future__ import annotations
@@ -49,15 +49,17 @@ log = logging.getLogger("volgraph.afr")
 
 PROBLEMS_IN_MESSAGE = 5
 STEPS_AT_ONCE = 16
-"""After so many steps for single names, other tasks run."""
+"""The number of per-entry steps after which the heal yields to other tasks."""
 QUICK_STEP = 1 / 8
-"""A step that seldom asks a child counts as this part of a step."""
+"""The weight of a step that rarely calls a child."""
 
 
 async def heal_names(healing: Healing, found: Callable[[Gfid], None]) -> bool:
-    """Heal all names of a directory. Returns whether there was anything to heal. If one name cannot be healed, the
-    others are healed all the same. The marks of the directory then stay. NotNow or SplitBrain tells which names are
-    left."""
+    """Heal all entries of a directory. Return whether there was anything to heal.
+
+    If one entry cannot be healed, the others still are. The directory then keeps its counters, and NotNow or SplitBrain
+    is raised with the remaining names.
+    """
     direction, everyone = healing.directed(Kind.ENTRY), frozenset(healing.members)
     names = await _names_of(healing, found)
     await names.read()
@@ -99,20 +101,22 @@ async def heal_names(healing: Healing, found: Callable[[Gfid], None]) -> bool:
 
 
 def _batches(healing: Healing) -> Sequence[DiskToDisk | MissingFiles]:
-    """What may make small files with their contents, the quickest first."""
+    """Return the usable ways of creating small files with their contents, fastest first."""
     afr, run = healing.afr, healing.run
     if not can_make_whole(afr, run):
         return ()
     if afr.servers:
         return [MissingFiles(afr, run)]
-    from .disk_to_disk import DiskToDisk  # here: it imports storage/posix, which a client of servers does not need
+    from .disk_to_disk import DiskToDisk  # lazy: imports storage/posix, which remote clients do not need
 
     return DiskToDisk(afr, run), MissingFiles(afr, run)
 
 
 async def heal_one_name(healing: Healing, name: bytes, found: Callable[[Gfid], None], frees: bool = False) -> bool:
-    """Heal one name (empty: all of them) while a caller waits. Returns whether there was anything to heal. `frees`: see
-    `Names.frees_names`."""
+    """Heal one entry, or all if `name` is empty, while a caller waits. Return whether anything changed.
+
+    For `frees`, see `Names.frees_names`.
+    """
     names = await _names_of(healing, found)
     names.frees_names = frees
     await names.read(name)
@@ -123,9 +127,11 @@ async def heal_one_name(healing: Healing, name: bytes, found: Callable[[Gfid], N
 
 
 async def _names_of(healing: Healing, found: Callable[[Gfid], None]) -> Names:
-    """The names of the directory, with the judge that decides about them. If every copy is blamed, each lacks names
-    that others have, so all of them count as good. A disk that is being filled may have come with old names, which
-    nobody has blamed it for."""
+    """Return the `Names` of the directory, with the judge that decides them.
+
+    If every replica is blamed, each lacks entries that others have, so all count as sources. A resyncing replica is a
+    source only as a last resort: it may have come with old entries for which it is not blamed.
+    """
     direction = healing.directed(Kind.ENTRY)
     complete = direction.sources - healing.afr.copies.unfilled
     sources = frozenset(healing.members) if direction.split else complete or direction.sources
@@ -139,43 +145,43 @@ async def _names_of(healing: Healing, found: Callable[[Gfid], None]) -> Names:
 
 @define(eq=False)
 class Names:
-    """The names of one directory on all its copies."""
+    """The entries of one directory on all replicas."""
 
     healing: Healing
     found: Callable[[Gfid], None]
     judge: Judge
     holders: dict[bytes, dict[int, Iatt]] = field(init=False, factory=dict)
-    """By name, what each child has there."""
+    """By name, the object that each child has there."""
     decisions: dict[bytes, Decision] = field(init=False, factory=dict)
     places: Places = field(init=False)
     problems: list[str] = field(init=False, factory=list)
-    """Why names could not be healed, for people."""
+    """Messages that explain why entries could not be healed."""
     met_errors: bool = field(init=False, default=False)
-    """Not all `problems` are about other directories that have to be healed first."""
+    """True if some of the `problems` are not merely waits for other directories."""
     split: list[Conflict] = field(init=False, factory=list)
-    """The names that a person has to decide."""
+    """The entries in split-brain, which the operator has to resolve."""
     undecided: dict[bytes, dict[int, Iatt]] = field(init=False, factory=dict)
-    """What the copies have there."""
+    """The object that each replica has at those names."""
     damaged: dict[bytes, set[int]] = field(init=False, factory=dict)
-    """By name, the children on which something damaged stands there, or should."""
+    """By name, the children on which the object that is or belongs there is damaged."""
     beside_damaged: dict[bytes, dict[int, Iatt]] = field(init=False, factory=dict)
-    """What the other children have at these names."""
+    """The objects that the other children have at those names."""
     left: set[tuple[bytes, int]] = field(init=False, factory=set)
-    """Those names, with the child, that are not damaged themselves (see `_leave`)."""
+    """The (name, child) pairs in `damaged` that are not damaged themselves (see `_leave`)."""
     frees_names: bool = field(init=False, default=False)
-    """What belongs elsewhere is hidden at once, as a caller is about to use the name."""
+    """True to park misplaced objects immediately, because a caller is about to use the name."""
     changed: bool = field(init=False, default=False)
     _cleared: dict[tuple[bytes, Gfid], frozenset[int]] = field(init=False, factory=dict)
-    """By name and object that has to leave it: the copies that had it there at first."""
+    """By name and by object that has to leave it, the replicas that initially had it there."""
     _beside: dict[tuple[bytes, Gfid], bytes] = field(init=False, factory=dict)
-    """By name and object that is kept beside: its new name."""
+    """By name and object, the name of its conflict copy."""
     _steps: float = field(init=False, default=0)
 
     def __attrs_post_init__(self) -> None:
         self.places = Places(self.healing, self.judge.sources)
 
     async def read(self, name: bytes = b"") -> None:
-        """Decide what is to stand at every name, or at this one. A name that cannot be decided is left alone."""
+        """Decide every entry, or only `name`. An entry that cannot be decided is left unchanged."""
         adoption = Adoption(self.healing, self.judge, self.found)
         self.holders = {name: await adoption.at(name)} if name else await adoption.names()
         self.changed, self.damaged = adoption.changed, adoption.damaged
@@ -215,8 +221,11 @@ class Names:
                     log.warning("%s: %s", afr.name, printable(f"in {_text(directory)}, {message}"))
 
     def _keep_beside_damaged(self, name: bytes, holding: dict[int, Iatt]) -> None:
-        """Something damaged stands at this name on one copy, and may be what is right. So the others lose nothing here.
-        If their good copies have one object, those that lack it get it."""
+        """Decide a name that is damaged on one replica.
+
+        The damaged object may be the right one, so nothing is removed from the other replicas. If the good ones agree
+        on an object, those that lack it receive it.
+        """
         for iatt in holding.values():
             self.healing.run.out_of_reach.setdefault(iatt.gfid, set()).update(self.damaged[name])
             self.found(iatt.gfid)
@@ -225,8 +234,11 @@ class Names:
             self.holders[name], self.decisions[name] = holding, Decision(iatts[0], frozenset(holding))
 
     def tell_of_two_successors(self) -> None:
-        """Two copies have each removed one file while the other was away, and made new ones. A program may have
-        replaced the parts of a data set on each: joined, the directory shows both versions as one."""
+        """Add a remark if two replicas each removed the same file and created new ones while the other was offline.
+
+        An application may have replaced the parts of a data set on each. The merged directory then shows both versions
+        as one.
+        """
         members = self.healing.members
         if len(self.judge.sources) < len(members) or not self.judge.missed:
             return
@@ -241,11 +253,13 @@ class Names:
                     return
 
     async def put_on_record(self) -> None:
-        """Let the copies blame each other for the names in conflict, so that `status` and every heal find them. All
-        other names must have been healed, or bear no marks: from now on each copy counts as a good one.
+        """Make the replicas blame each other for the entries in split-brain, so that `status` and heals find them.
 
-        A brick of GlusterFS is not told the name. It can list one only as changed, and then the object on the other
-        copy would count as an old one, and be removed."""
+        All other entries must be healed or free of counters, because every replica counts as a source from now on.
+
+        The name is not sent to a GlusterFS brick. It can only list a name as changed, so the object on the other
+        replica would count as obsolete and be removed.
+        """
         keys = self.healing.afr.copies.keys
         for name, holding in self.undecided.items():
             for witness, iatt in holding.items():
@@ -258,7 +272,7 @@ class Names:
         self.healing.afr.copies.ask_again(self.healing.gfid)
 
     async def _bring_back(self) -> None:
-        """Let people see again what only a killed heal has left."""
+        """Unpark the objects that survive only where a killed heal has parked them."""
         for name in [each for each in self.holders if each.startswith(ASIDE)]:
             for child, iatt in sorted(self.holders.pop(name).items()):
                 now = await self.places.bring_back(child, name, iatt)
@@ -266,8 +280,10 @@ class Names:
                 self.changed = self.changed or now != name
 
     async def _drop_without_bytes(self) -> None:
-        """After a change of unknown outcome: remove each file of which no copy has the bytes. If it stayed, it would be
-        empty, and that is neither what was there before nor what was asked for."""
+        """After an in-doubt change, remove each file whose data no replica has.
+
+        Otherwise it would remain as an empty file, which is neither the old state nor the requested one.
+        """
         for name, holding in list(self.holders.items()) if self.judge.outcome_unknown else ():
             for gfid in {iatt.gfid for iatt in holding.values() if iatt.is_file}:
                 having = [child for child in sorted(holding) if holding[child].gfid == gfid]
@@ -280,8 +296,10 @@ class Names:
                 del self.holders[name]
 
     async def heal(self, batches: Sequence[DiskToDisk | MissingFiles] = ()) -> None:
-        """First remove what is in the way at any name. Then put what is missing there: small files whole, by the
-        first of the `batches` that takes them."""
+        """Remove what is in the way at any name, then put the missing objects in place.
+
+        Small files are created with their contents by the first of the `batches` that accepts them.
+        """
         await self._keep_chosen_trees()
         for name in sorted(self.holders):
             if self.healing.strays or not all(map(self.decisions[name].like, self.holders[name].values())):
@@ -305,7 +323,7 @@ class Names:
                 self.problems.append(f"{_text(place.name)}: {MOVED_ELSEWHERE}")
 
     async def _keep_chosen_trees(self) -> None:
-        """A directory that has won a conflict stays whole, though the other copy has removed the names in it."""
+        """Keep a directory that has won a split-brain intact, although the other replica has removed its entries."""
         healing = self.healing
         for decision in [each for each in self.decisions.values() if each.chosen]:
             iatt, others = decision.iatt, set(healing.members) - decision.by
@@ -316,13 +334,16 @@ class Names:
         return not self.holders[name].keys() >= set(self.healing.members)
 
     def _lacked(self) -> list[bytes]:
-        """The names that a copy lacks, sorted."""
+        """Return the sorted names that some replica lacks."""
         everyone = set(self.healing.members)
         return sorted([name for name, holding in self.holders.items() if not holding.keys() >= everyone])
 
     def _new_names_first(self) -> list[bytes]:
-        """All names. Of a file that a person has renamed, the first one gets a new gfid. That has to be the new
-        name: programs may have the file open by the old one."""
+        """Return all names, with the new names of files that were renamed out of band first.
+
+        The first name of such a file gets a new gfid. That must be the new name, since clients may have the file open
+        under the old one.
+        """
         names = defaultdict[Gfid, list[tuple[int, bytes]]](list)
         for name, decision in self.decisions.items():
             if decision.iatt is not None and decision.iatt.is_file and decision.iatt.nlink == 1:
@@ -331,8 +352,10 @@ class Names:
         return sorted(self.holders, key=lambda name: (name not in new, name))
 
     def _missing_files(self) -> Iterator[MissingFile]:
-        """The small files that only some copies lack, and that stand nowhere else there as far as is known. A name that
-        comes back is left out: it is told."""
+        """Yield the small files that some replicas lack and are not known to have elsewhere.
+
+        Entries that may have been removed on purpose are skipped, because they have to be reported.
+        """
         healing, everyone = self.healing, frozenset(self.healing.members)
         for name in self._lacked():
             holding, decision = self.holders[name], self.decisions[name]
@@ -344,12 +367,15 @@ class Names:
                 yield MissingFile(iatt.gfid, self.places.at(name), without)
 
     def _comes_back(self, name: bytes, child: int) -> bool:
-        """True if the child gets a name that may have been removed on purpose. There are four cases:
+        """Return whether the child is about to get an entry that may have been removed on purpose.
 
-        1. Only an old disk has the name.
-        2. Only copies have it that missed changes here, and no record says which: it may have been their removal.
-        3. The child has other users, and nothing says that the name is new to it.
-        4. Only servers have it that have missed a change of this very name."""
+        There are four cases:
+
+        1. Only an old disk, which is resyncing, has the entry.
+        2. Only replicas that missed unjournaled changes here have it. They may have missed its removal.
+        3. The child is shared with other clients, and nothing shows that the entry is new to it.
+        4. Only servers that missed a change of this very name have it.
+        """
         afr, judge, by = self.healing.afr, self.judge, self.decisions[name].by
         if by <= afr.copies.unfilled:
             return True
@@ -360,8 +386,10 @@ class Names:
         return by.isdisjoint(judge.sources | judge.named) or child in afr.choice.shared - afr.copies.unfilled
 
     async def _tell_apart(self, name: bytes, holding: dict[int, Iatt]) -> None:
-        """Give the files at a name a gfid of their own if another copy has a directory there of the same gfid. That
-        happens when a person put both there: the first lookup gave one gfid to all copies."""
+        """Give the files at a name a new gfid if another replica has a directory with the same gfid there.
+
+        This happens if both were created out of band and the first lookup assigned one gfid to all of them.
+        """
         if len({iatt.gfid for iatt in holding.values()}) < len({(iatt.gfid, iatt.kind) for iatt in holding.values()}):
             new = self.healing.afr.seams.new_gfid()
             for child, iatt in list(holding.items()):
@@ -369,13 +397,15 @@ class Names:
                     holding[child] = await give_own_gfid(self.healing, child, name, iatt, new)
 
     def _leave(self, name: bytes, child: int) -> None:
-        """An object stays at a wrong name, as something damaged stands at its right one. The next heal looks again."""
+        """Leave an object at the wrong name because its proper one is damaged. The next heal checks again."""
         self.damaged.setdefault(name, set()).add(child)
         self.left.add((name, child))
 
     async def damage(self) -> dict[bytes, set[int]]:
-        """The damaged names of which the heal of the object itself does not tell: the other copies have no object
-        there, or one that this copy has elsewhere."""
+        """Return the damaged entries that the heal of their own object does not report.
+
+        At those names the other replicas have no object, or one that this replica has elsewhere.
+        """
         found = dict[bytes, set[int]]()
         for name, copies in self.damaged.items():
             gfids = {iatt.gfid for iatt in (self.beside_damaged.get(name) or self.holders.get(name, {})).values()}
@@ -391,14 +421,14 @@ class Names:
             return error.errno in DAMAGED
 
     async def _let_other_tasks_run(self, steps: float = 1) -> None:
-        """Otherwise they would wait for the whole directory while bricks answer at once."""
+        """Yield periodically. Local bricks may never suspend, so other tasks would wait for the whole directory."""
         self._steps += steps
         if self._steps >= STEPS_AT_ONCE:
             self._steps = 0
             await self.healing.run.pace.give_way(self.healing.afr)
 
     async def _for_each(self, step: Callable[[bytes, int], Awaitable[None]], names: Iterable[bytes]) -> None:
-        """Take one step for these names on every child. An error is noted, and the others go on."""
+        """Run one step for these names on every child. An error is recorded and does not stop the others."""
         for name in names:
             await self._let_other_tasks_run()
             for child in self.healing.members:
@@ -413,16 +443,18 @@ class Names:
                     self.problems.append(f"{_text(name)}: {error}")
                     self.met_errors = self.met_errors or not isinstance(error, AfterOthers)
 
-    # --- the steps, for one name on one child ------------------------------------------------------------------------
+    # --- steps for one name on one child -----------------------------------------------------------------------------
 
     async def _clear(self, name: bytes, child: int) -> None:
-        """Make room at a name. The cases, in their order:
+        """Remove a wrong object from a name.
 
-        1. Nothing is there, or the right object, or one of which the right place is damaged: nothing is done.
-        2. The object is to be kept beside: it gets a new name.
-        3. It is a directory that becomes one with another: they are merged.
-        4. It is a directory that belongs elsewhere: it is set aside.
-        5. Otherwise it is taken away.
+        The cases, in order:
+
+        1. There is no object, the right one, or one whose proper location is damaged: nothing is done.
+        2. The object is to become a conflict copy: it is renamed.
+        3. It is a directory that is to be merged with another: they are merged.
+        4. It is a directory that belongs elsewhere: see `Places.set_aside`.
+        5. Otherwise: see `Places.take_away`.
         """
         decision, there = self.decisions[name], self.holders[name].get(child)
         if there is None:
@@ -458,11 +490,12 @@ class Names:
         self.changed = True
 
     async def _keep_beside(self, name: bytes, child: int, iatt: Iatt) -> None:
-        """Give what is in the way a new name: the same on all copies that have it. The others get it there, too."""
+        """Rename an object to a conflict name, the same on all replicas that have it. The others receive it there."""
         new = self._beside.get((name, iatt.gfid))
         if new is None:
             new = self._beside[name, iatt.gfid] = await keep_name_beside(self.healing, child, name)
-            if not self.healing.run.is_asked_for:  # no person reads a report. At once: a script may end before the heal
+            # Nobody reads the report. Log it now, since a script may exit before the heal ends.
+            if not self.healing.run.is_asked_for:
                 names = self.healing.afr.name, self.healing.name(child), os.fsdecode(name), os.fsdecode(new)
                 log.warning("%s: %s had another version of %r: it is kept beside, as %r", *names)
         else:
@@ -471,8 +504,7 @@ class Names:
         self.decisions[new] = Decision(iatt, frozenset(self.holders[new]))
 
     async def _fill(self, name: bytes, child: int) -> None:
-        """Put what is to stand at a name there, if the child has nothing there. A wrong object that could not be
-        removed stays."""
+        """Put the winning object at a name, if it is free on the child. A wrong one that could not be removed stays."""
         decision = self.decisions[name]
         if decision.iatt is None or child in self.holders[name] or child in self.damaged.get(name, ()):
             return
@@ -482,15 +514,17 @@ class Names:
         else:
             self.found(decision.iatt.gfid)
         await self.places.put(child, name, decision.iatt, sorted(decision.by), by_hand)
-        if decision.iatt.is_dir:  # not before: two that cannot be put into each other would find each other for ever
+        if decision.iatt.is_dir:  # only now, or two that cannot be nested would queue each other forever
             self.found(decision.iatt.gfid)
         if self._comes_back(name, child) and not is_kept_version(name):
             self.healing.came_back[name] = min(decision.by)
         self.changed = self.healing.progress = True
 
     async def _part(self, name: bytes, child: int) -> None:
-        """Make two files of one, if the child lacks this name, and has the file at one that a person has given it. This
-        comes before any child gets the name: it would get the old gfid."""
+        """Split a file in two if the child lacks this name and has the file under one given out of band.
+
+        This must happen before any child gets the name, or it would get the old gfid.
+        """
         decision = self.decisions[name]
         if decision.iatt is None or child in self.holders[name] or child in self.damaged.get(name, ()):
             return
@@ -509,8 +543,10 @@ class Names:
             self.decisions[name] = await self._made_own_file(name, decision.iatt, decision.by)
 
     async def _stop_writers(self, name: bytes, child: int, gfid: Gfid) -> None:
-        """An open file follows a person's move. That must not happen in silence if the file has left the brick, or if
-        the person has put a copy in its place: its writers mean the file at this name."""
+        """Stop the writers of a file that was moved out of the brick, or replaced by a duplicate, out of band.
+
+        An open fd follows the move. That must not happen silently, since the writers mean the file at this name.
+        """
         healing, afr = self.healing, self.healing.afr
         if not afr.files.is_written(gfid):
             return
@@ -520,20 +556,26 @@ class Names:
             await afr.transactions.close(gfid)
 
     async def _require_latest_bytes(self, name: bytes, child: int, gfid: Gfid) -> None:
-        """AfterOthers: a person has moved the only copy with the last writes out of its brick. The others get these
-        first, or the name would keep an old version. Until then no caller writes the file."""
+        """Raise AfterOthers if the only copy with the latest writes was moved out of its brick.
+
+        The other replicas must receive those writes first, or the name would keep an old version. Until then no caller
+        may write to the file.
+        """
         healing, holders = self.healing, self.decisions[name].by
         own = copies_of(healing.afr.copies.keys, await look(healing.afr, healing.call, Loc(gfid))).get(child)
         is_newer = own is not None and all(own.record.pending[holder][Kind.DATA] for holder in holders)
         if is_newer and await healing.run.whereabouts.find_soon(healing.child(child), healing.call, gfid) is None:
-            self.decisions[name] = Decision(None, holders)  # so that the name is not filled in this pass
+            self.decisions[name] = Decision(None, holders)  # keep this pass from filling the name
             healing.afr.copies.parted.add(gfid)
             self.found(gfid)
             raise AfterOthers(f"its latest version was moved out of {healing.name(child)}, and must be healed first")
 
     async def _keep_renamed_tree(self, name: bytes, child: int, gfid: Gfid, holders: frozenset[int]) -> None:
-        """The child is about to get a directory. If the volume has removed it, and it got this name on a copy that was
-        away, all that is in it stays. A person may have renamed it on that disk, or through the volume."""
+        """Keep the contents of a directory that the child is about to get, if it was both removed and renamed.
+
+        That is, the volume removed it, while an offline replica gave it this name, either out of band or through the
+        volume.
+        """
         healing, judge = self.healing, self.judge
         for holder in sorted(holders) if not is_kept_version(name) else ():
             if judge.outdated(name, holder):
@@ -548,10 +590,13 @@ class Names:
             await forget_tree(healing, gfid, holders)
 
     async def _made_own_file(self, name: bytes, iatt: Iatt, holders: frozenset[int]) -> Decision:
-        """Give the file at this name a gfid of its own. One copy has the same gfid at another name only, because a
-        person renamed the file there. As one file, a write to either name would change both.
+        """Give the file at this name a gfid of its own.
 
-        The new file has no marks. So holders that have missed bytes, which another holder has, get it anew."""
+        One replica has the same gfid only under another name, because the file was renamed there out of band. If they
+        stayed one file, a write to either name would change both.
+
+        The new file has no counters, so a holder that has missed writes which another holder has receives it again.
+        """
         healing, new = self.healing, self.healing.afr.seams.new_gfid()
         if len(holders) > 1:
             copies = copies_of(healing.afr.copies.keys, await look(healing.afr, healing.call, Loc(iatt.gfid)))

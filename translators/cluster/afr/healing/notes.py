@@ -1,7 +1,7 @@
-"""What translators keep on an object, in extended attributes: their notes.
+"""Healing of translator xattrs ("notes"): the bookkeeping that translators store on an object.
 
-No person has set them, and none could tell which copy is right. So a copy that only lacks some gets them. Such a copy
-is on a disk that came after another one was forgotten: it has no record of that one.
+No user has set them, and no operator could tell which copy is right, so a copy that merely lacks some receives them.
+For example, a disk that was added after another replica was removed has no counters for that replica.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from .report import difference
 
 ENTRIES_PER_CALL = 200
 NOTES = ("trusted.afr.", "trusted.volgraph.disk", *KEPT_FROM_ABOVE)
-"""Their names begin so. The second is for the ids of a unify above: a disk had them before it got a twin."""
+"""Prefixes of translator xattrs. The second is for the ids of a unify above, which predate a disk's mirroring."""
 
 
 @frozen
@@ -33,7 +33,7 @@ class Seen:
 
 
 def has_all(keys: Keys, one: Seen, others: Iterable[Seen]) -> bool:
-    """Do the others differ from this copy in nothing, or only in that they lack notes?"""
+    """Return whether the `others` equal this copy, or differ only by lacking translator xattrs."""
     return all(_lacks_only_notes(keys, one, other) for other in others)
 
 

@@ -1,14 +1,14 @@
-"""Giving each file the number of copies that `option replicate` asks for.
+"""Enforcement of the per-file replica count that `option replicate` sets.
 
-A file gets further copies as soon as it is renamed to a name that wants them. All files are looked at by a heal that a
-person asks for, if the option or the children have changed since the last one, and if it compares everything:
+A file gains copies as soon as it is renamed to a name that requires them. All files are checked by a heal that the
+operator requests, if the option or the children have changed since the last one, or if it is a scrub:
 
-1. All that is on record is healed.
-2. Copies that are wanted and hold no bytes are blamed for them, and healed.
-3. What a copy is no longer to hold is removed last, while every child is up and no copy lacks anything. Its bytes are
-   compared with those of the copies that stay.
+1. Everything that is pending is healed.
+2. Arbiters that should hold data are blamed for it, and healed.
+3. Surplus copies are emptied last, while every child is online and no copy is stale. Their contents are first compared
+   with those of the copies that stay.
 
-If step 1 fails, the heal gives up unfinished copies that the option does not ask for, and tries once more.
+If step 1 fails, the heal drops the unfinished copies that the option does not require, and retries once.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ CHANGING = b"changing"
 
 @define
 class Holding:
-    """How many copies of a file hold its bytes, and how many are to."""
+    """The actual arbiters of a file, and the number of replicas that should hold its data."""
 
     stand_ins: frozenset[int]
     wanted: int
     names_left: int
-    """How many of its names were not met yet."""
+    """The number of its hard links that have not been seen yet."""
 
     def has_surplus(self, children: int) -> bool:
         return not self.names_left and not self.stand_ins.issuperset(range(self.wanted, children))
 
 
 class NumberOfCopies:
-    """Knows whether all files have the number of copies that the options ask for."""
+    """Tracks whether all files have the configured replica count."""
 
     def __init__(self, afr: ReplicaSet) -> None:
         self._afr = afr
@@ -55,7 +55,7 @@ class NumberOfCopies:
         return self._afr.wanted_copies.noted(self._afr.copies.keys.pending)
 
     async def is_settled(self) -> bool:
-        """Did the last heal leave every file with as many copies as are wanted now?"""
+        """Return whether the last heal left every file with the replica count that is configured now."""
         afr, key = self._afr, self._afr.copies.keys.wanted
         for child in afr.copies.children_up():
             found = await child.lookup(afr.copies.own_call().with_xdata({key: 1}), ROOT_LOC)
@@ -64,11 +64,11 @@ class NumberOfCopies:
         return True
 
     async def settled(self) -> None:
-        """Note that every file has as many copies as are wanted."""
+        """Record that every file has the configured replica count."""
         await self._note(self._asked)
 
     async def unsettled(self) -> None:
-        """Before the first file is changed. If a person goes back to the former option, its note would be wrong."""
+        """Invalidate that record before the first file changes. It would be wrong if the option were reverted."""
         await self._note(CHANGING)
 
     async def _note(self, value: bytes) -> None:
@@ -76,8 +76,10 @@ class NumberOfCopies:
             await child.setxattr(self._afr.copies.own_call(), ROOT_LOC, {self._afr.copies.keys.wanted: value})
 
     async def wrong(self) -> Mapping[Gfid, Holding]:
-        """The files that have more copies than are wanted, or fewer. A file with several names has the highest number
-        that one of them wants."""
+        """Return the files with too many or too few copies.
+
+        A file with several names gets the highest count that any of them requires.
+        """
         found = dict[Gfid, Holding]()
         async for gfid, name, names, stand_ins in self._files():
             wanted = self._afr.wanted_copies.of(name)
@@ -91,11 +93,11 @@ class NumberOfCopies:
         return file.stand_ins == frozenset(range(file.wanted, len(self._afr.children)))
 
     async def _files(self) -> AsyncIterator[tuple[Gfid, bytes, int, frozenset[int]]]:
-        """Each name of each file, with the number of its names and its stand-ins, as the first child tells them."""
+        """Yield the gfid, name, link count and arbiters for each name of each file on the first online child."""
         child, keys, directories = self._afr.copies.first_up(), self._afr.copies.keys, [ROOT_GFID]
         call = self._afr.copies.own_call().with_xdata(dict(keys.asked))
         while directories:
-            await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+            await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
             for entry in await entries_if_present(child, call, directories.pop()):
                 if entry.iatt is None or entry.name.startswith(HIDDEN):
                     continue
@@ -106,8 +108,10 @@ class NumberOfCopies:
 
 
 async def want_copies(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
-    """Blame the first copies of a file, as many as this, for its bytes if they are to hold none so far. Returns whether
-    there was such a copy. NotNow: too few children are up."""
+    """Turn the arbiters among the first `number` replicas of a file into sinks for its data.
+
+    Return whether there were any. Raises NotNow if too few children are online.
+    """
     healing = Healing(afr, gfid, afr.copies.own_call(), some_copies=True)
     await healing.inspect()
     if all(child >= number for child in healing.stand_ins):
@@ -121,8 +125,10 @@ async def want_copies(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
 
 
 async def give_up_unfinished(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
-    """Give up the unfinished copies of a file beyond the first `number`. Returns whether there was one. Otherwise each
-    heal would try to fill a full disk with bytes that the pattern does not ask for."""
+    """Drop the unfinished copies of a file beyond the first `number` replicas. Return whether there were any.
+
+    Otherwise every heal would try to fill a full disk with data that the pattern does not require.
+    """
     healing = Healing(afr, gfid, afr.copies.own_call())
     await healing.inspect()
     async with healing.holding(Kind.DATA, waits=True):
@@ -138,8 +144,10 @@ async def give_up_unfinished(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
 
 
 async def remove_surplus(afr: ReplicaSet, gfid: Gfid, number: int) -> frozenset[int]:
-    """Let only the first copies of a file, as many as this, hold its bytes. Returns those that held them, too. NotNow:
-    a child is away, or a copy that is to stay is not known to be good."""
+    """Turn the replicas of a file beyond the first `number` into arbiters, and return those that held data.
+
+    Raises NotNow if a child is offline, or if a copy that is to stay is not known to be good.
+    """
     healing = Healing(afr, gfid, afr.copies.own_call())
     healing.turn_to(Kind.DATA)
     await healing.inspect()

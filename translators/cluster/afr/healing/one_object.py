@@ -1,4 +1,4 @@
-"""Heal one object: its contents, its attributes and the names in it, each under a lock of its own."""
+"""The heal of one object: its data, metadata and entries, each under a separate lock."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ HEALERS = {Kind.DATA: heal_data, Kind.METADATA: heal_metadata, Kind.ENTRY: heal_
 
 
 async def heal_object(healing: Healing, found: Callable[[Gfid], None]) -> Result:
-    """As `_heal`. If a disk finds the object damaged, that is put on record, and the error says so in the end."""
+    """Heal one object (see `_heal`). If a replica reports it as damaged, journal that and finally raise Damaged."""
     try:
         result = await _heal(healing, found)
     except Damaged:
@@ -39,14 +39,15 @@ async def heal_object(healing: Healing, found: Callable[[Gfid], None]) -> Result
 
 
 async def _heal(healing: Healing, found: Callable[[Gfid], None]) -> Result:
-    """Heal everything about one object. `found` is called with each other object that has to be healed because of it.
+    """Heal every kind of change of one object.
 
-    NotNow and SplitBrain say why the object stays as it is. The steps, in their order:
+    `found` is called with each other object that needs healing as a result. Raises NotNow or SplitBrain if the object
+    stays unhealed. The steps, in order:
 
-    1. End split-brain in afrs below, if a child here has missed nothing.
-    2. Heal each kind of change that the object can have, if it is marked, or if the copies are compared and differ.
-    3. Take back the marks of all other kinds.
-    4. If all files are compared, or an edit was followed: let the bricks remember that the copies are equal now.
+    1. Resolve split-brains in inner afrs, if a child at this level has missed nothing.
+    2. Heal each kind of change that applies to the object, if it has counters or a comparison finds a difference.
+    3. Clear the counters of all other kinds.
+    4. If the copies were compared or an edit was propagated, store a new baseline.
     """
     await healing.inspect()
     if not healing.copies:
@@ -72,14 +73,14 @@ async def _heal(healing: Healing, found: Callable[[Gfid], None]) -> Result:
             await healing.inspect(kind)
             healing.require_all()
             if not compared and not healing.marked(kind):
-                continue  # it was the mark of a client that was at work, and has let go for this heal
+                continue  # the dirty flag was that of a live client, which has released its lock for this heal
             if kind is Kind.DATA:
                 await agree_on_stand_ins(healing)
             healed = await HEALERS[kind](healing, found) or healed
     if unseen:
         await _compare_after_heal(healing, found)
     for kind in Kind:
-        if kind not in kinds and not (kind is Kind.DATA and Kind.ENTRY in kinds):  # missed names count as data, too
+        if kind not in kinds and not (kind is Kind.DATA and Kind.ENTRY in kinds):  # missed entries also count as data
             await take_back_marks(healing, kind)
     healing.turn_to(None)
     away = [child for child in healing.away if child not in healing.damaged]
@@ -98,7 +99,7 @@ def _is_due_for_verification(healing: Healing) -> bool:
 
 
 async def _compare_after_heal(healing: Healing, found: Callable[[Gfid], None]) -> None:
-    """A marked file is healed by its marks, without a comparison. But two copies that no mark blames may differ."""
+    """Compare a file after it was healed by its counters alone, since two unblamed copies may still differ."""
     healing.turn_to(Kind.DATA)
     await healing.inspect()
     healing.require_all()
@@ -110,19 +111,24 @@ async def _compare_after_heal(healing: Healing, found: Callable[[Gfid], None]) -
 
 
 async def _let_bricks_remember(healing: Healing) -> None:
-    """Compare the copies of a file that was healed: if they are equal, the bricks remember that. A long file waits for
-    the next heal that compares it, unless an edit of it was followed."""
+    """Compare the copies of a healed file, and store a baseline if they are equal.
+
+    A large file waits for the next heal that compares it, unless an edit of it was propagated.
+    """
     healing.turn_to(Kind.DATA)
-    with suppress(NotNow, OSError):  # nothing has to be remembered
+    with suppress(NotNow, OSError):  # the baseline is optional
         await healing.inspect()
-        healing.require_all()  # a program may have removed the file since
+        healing.require_all()  # a client may have removed the file meanwhile
         if healing.followed or healing.size <= QUICK_BYTES_MAX:
             await contents_seem_alike(healing)
 
 
 async def take_back_marks(healing: Healing, kind: Kind) -> None:
-    """Take back all marks of a kind of change that needs no heal. Such marks stay, for example, if a client tried to
-    make a name in a file, and died, or lost a child, before it was told the error."""
+    """Clear all counters of a kind of change that needs no heal.
+
+    They remain, for example, if a client tried to create an entry in a regular file, and died or lost a child before it
+    got the error.
+    """
     keys = healing.afr.copies.keys
     if not any(counters[kind] for copy in healing.copies.values() for counters in copy.record.marks(keys).values()):
         return

@@ -1,7 +1,7 @@
-"""Heals that overlap: while one waits for the disks, the next one begins.
+"""Pipelining of heals: the next one starts while the previous one waits for the disks.
 
-A heal ends with syncs, and after the first of them it changes only the marks and attributes of its own object. So the
-order in which names are changed is the same as if one heal began after the other had ended.
+A heal ends with syncs, and after the first of them it changes only the counters and attributes of its own object. So
+directory entries change in the same order as if the heals ran sequentially.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from volgraph.graph.lazy_attrs import define, field
 AT_ONCE = 16
 
 Heal = Callable[[Callable[[], None]], Awaitable[None]]
-"""Heals one object. Calls its argument when it has nothing to do any more but to wait for disks and to clear marks."""
+"""Heals one object. It calls its argument once all that remains is to sync and to clear counters."""
 
 
 @define(eq=False)
@@ -27,12 +27,12 @@ class Overlapping:
 
     _group: anyio.abc.TaskGroup
     _under_way: dict[Gfid, anyio.Event] = field(factory=dict)
-    """By object: set at the end of its heal."""
+    """By object, an event that is set when its heal ends."""
 
     @classmethod
     @asynccontextmanager
     async def heals(cls) -> AsyncIterator[Overlapping]:
-        """Ends when all heals are over. Raises the error of one of them as it is, not in a group."""
+        """Run heals, and wait for all of them on exit. An error is raised directly, not in an exception group."""
         try:
             async with anyio.create_task_group() as group:
                 yield cls(group)
@@ -43,7 +43,7 @@ class Overlapping:
             raise error from None
 
     async def start(self, gfid: Gfid, heal: Heal) -> None:
-        """Begin the heal of an object. Returns as soon as the next one may begin."""
+        """Start the heal of an object, and return as soon as the next one may start."""
         while gfid in self._under_way or len(self._under_way) >= AT_ONCE:
             await self.end_of_one()
         self._under_way[gfid] = anyio.Event()
@@ -52,7 +52,7 @@ class Overlapping:
         await next_may_begin.wait()
 
     async def end_of_one(self) -> bool:
-        """Wait until the oldest heal is over. False: none is under way."""
+        """Wait for the oldest heal to end. Return False if none is running."""
         for over in self._under_way.values():
             await over.wait()
             return True

@@ -1,4 +1,4 @@
-"""How fast a heal may go: programs that work with the same disks must not wait for it."""
+"""Heal throttling, which keeps a heal from starving the clients of the same disks."""
 
 from __future__ import annotations
 
@@ -11,44 +11,52 @@ from volgraph.graph.lazy_attrs import define, field
 from ..replica_set import ReplicaSet
 
 OBJECT_BYTES = 4096
-"""An object counts as so many bytes at least: a million empty files keep a disk busy, too."""
+"""The minimum cost of an object, in bytes. A million empty files also keep a disk busy."""
 PAUSE_SECONDS = 0.01
-"""Shorter pauses are put off, and add up."""
+"""Shorter pauses are deferred and accumulate."""
 CREDIT_SECONDS = 1.0
-"""A heal that was slower than its rate may be faster afterwards, but only for so long."""
+"""A heal that has fallen behind its rate may catch up, but only within this time."""
 CALLERS_SHARE = 1.5
-"""Callers that are at work get so many times the time of the heal. With equal times they kept less than half of their
-speed (`make bench`, table sharing)."""
+"""The time that active callers get, as a multiple of the heal's working time.
+
+With equal shares they kept less than half of their speed (`make bench`, table sharing).
+"""
 GIVES_WAY_SECONDS = 0.5
-"""The longest pause for callers that are at work."""
+"""The longest pause for active callers."""
 
 
 @define(eq=False)
 class Pace:
-    """Counts what a heal has copied and compared. The heal calls `rest` where it holds no lock of the object."""
+    """The throttle of one heal, which counts the bytes copied and compared.
+
+    The heal calls `rest` at points where it does not lock clients out of the object.
+    """
 
     rate: float = math.inf
-    """Bytes a second."""
+    """In bytes per second."""
     bytes: int = field(init=False, default=0)
-    """All that was copied and compared so far."""
+    """The total copied and compared so far."""
     _ahead: float = field(init=False, default=0.0)
-    """How many seconds what was done should have taken."""
+    """The number of seconds that the work since the last `rest` should have taken."""
     _since: float | None = field(init=False, default=None)
-    """The end of the last `rest`."""
+    """When the last `rest` ended."""
     _paused: float | None = field(init=False, default=None)
-    """The end of the last `rest`, or of a later pause for callers."""
+    """When the last `rest`, or a later pause for callers, ended."""
 
     def went_through(self, size: int = OBJECT_BYTES) -> None:
         self.bytes += size
         self._ahead += size / self.rate
 
     def is_due(self, now: float) -> bool:
-        """Is the heal so far ahead of its rate that it should rest?"""
+        """Return whether the heal is far enough ahead of its rate to pause."""
         return self._since is not None and self._ahead - (now - self._since) > PAUSE_SECONDS
 
     async def rest(self, afr: ReplicaSet) -> None:
-        """Wait until the rate is kept. While callers change or read files, wait longer than the heal has worked: so
-        they have half of the time at least."""
+        """Pause to keep to the rate.
+
+        While callers are reading or changing files, pause for longer than the heal has worked, up to
+        `GIVES_WAY_SECONDS`, so that they get at least half of the time.
+        """
         clock = afr.seams.clock
         now = clock.monotonic()
         worked = 0.0 if self._since is None else now - self._since
@@ -61,8 +69,11 @@ class Pace:
         self._since = self._paused = clock.monotonic()
 
     async def give_way(self, afr: ReplicaSet) -> None:
-        """Between the steps of a long directory, which is locked. Local bricks answer at once, so callers run only if
-        the heal lets them. With servers it does not pause: other clients may be waiting for that lock."""
+        """Let callers run between the steps of healing a large, locked directory.
+
+        Local bricks may never suspend, so callers run only if the heal yields. With servers there is no pause, since
+        other clients may be waiting for the lock.
+        """
         clock = afr.seams.clock
         now = clock.monotonic()
         if self._paused is None:
@@ -75,7 +86,7 @@ class Pace:
             await anyio.lowlevel.checkpoint()
 
     def _owed_to_callers(self, afr: ReplicaSet, now: float) -> float:
-        """Their share for what the heal has worked since its last pause, in seconds; none if they are not at work."""
+        """Return the callers' share of time for the work since the last pause, in seconds; 0 if they are idle."""
         if self._paused is None or not (afr.transactions.any_open or any(afr.choice.under_way)):
             return 0.0
         return min((now - self._paused) * CALLERS_SHARE, GIVES_WAY_SECONDS)

@@ -1,7 +1,7 @@
-"""Healing one name on one child: what is missing is put there, and what should not be there is taken away.
+"""The operations that heal one entry on one child: creating, moving, parking and removing objects.
 
-An object that still exists elsewhere is moved. It is never removed and made anew, because a copy that missed changes of
-names may be the only one that has all changes of contents.
+An object that still exists elsewhere is moved. It is never removed and recreated, because a replica that missed entry
+changes may be the only one with all of its data changes.
 """
 
 from __future__ import annotations
@@ -35,33 +35,34 @@ GFID_DIGITS = 32
 
 @define(eq=False)
 class Places:
-    """The places in one directory. `sources` are the copies that decide about its names."""
+    """Performs entry operations in one directory. `sources` are the replicas that decide its entries."""
 
     healing: Healing
     sources: frozenset[int]
     _lacking: set[tuple[int, Gfid]] = field(init=False, factory=set)
-    """The files that `renamed_by_hand` has not found on a child, until they are put there."""
+    """The files that `renamed_by_hand` found missing on a child, until they are put there."""
 
     def at(self, name: bytes) -> Loc:
         return Loc(parent=self.healing.gfid, name=name)
 
     async def put(self, child: int, name: bytes, iatt: Iatt, holders: Sequence[int], by_hand: bool = False) -> None:
-        """Put an object at a free name. `by_hand`: the child has missed no change of that name. The cases, in their
-        order:
+        """Put an object at a free name. `by_hand` means that the child has missed no change of that name.
 
-        1. The child has it at a place that is known to be wrong: it is moved from there.
-        2. The child does not have it: it is made.
-        3. The child has the directory elsewhere: AfterOthers, as the other place has to be healed first.
-        4. The child has the file elsewhere: it gets this name, too.
+        The cases, in order:
+
+        1. The child is known to have it misplaced: it is moved from there.
+        2. The child does not have it: it is created.
+        3. The child has the directory elsewhere: AfterOthers is raised, since that location must be healed first.
+        4. The child has the file elsewhere: this name is linked to it.
         """
         healing, node = self.healing, self.healing.child(child)
         stray = healing.strays.get((child, iatt.gfid))
         if stray is not None and await self._stands_at(child, stray, iatt.gfid):
             await self._move(child, stray, name, iatt, holders)
-            del healing.strays[child, iatt.gfid]  # not before: noted anew, it would count as progress in each pass
+            del healing.strays[child, iatt.gfid]  # only now, or re-adding it would count as progress in each pass
             return
         healing.strays.pop((child, iatt.gfid), None)
-        # If all others have the file here, the heal of no other directory can have made it since the child was asked.
+        # If all others have the file here, no heal of another directory can have created it since the check.
         is_lacking = (child, iatt.gfid) in self._lacking and len(holders) + 1 == len(healing.members)
         self._lacking.discard((child, iatt.gfid))
         if is_lacking or not await healing.has(child, iatt.gfid):
@@ -73,7 +74,7 @@ class Places:
             await node.link(healing.call, Loc(iatt.gfid), self.at(name))
 
     async def _move(self, child: int, old: Loc, name: bytes, iatt: Iatt, holders: Sequence[int]) -> None:
-        """Move an object to its right name. If that undoes a move of a directory on this copy, the report says so."""
+        """Move an object to its proper name. Add a remark if that undoes a directory move on this replica."""
         healing, former = self.healing, _former(old.name) or old.name
         missed = await missed_at(healing.afr, healing.call, old.parent, former) if iatt.is_dir else {}
         try:
@@ -86,17 +87,19 @@ class Places:
         if child not in missed and any(missed.get(holder, LACKED) != LACKED for holder in holders):
             where = former.decode(errors="replace") if old.parent == healing.gfid else "another directory"
             healing.remark(name, f"it was also moved on {healing.name(child)}, to {where}")
-        elif child in healing.afr.copies.unfilled and former != name:  # a person may look for it under that name
+        elif child in healing.afr.copies.unfilled and former != name:  # users may look for it under that name
             healing.remark(name, f"on {healing.name(child)} it was called {former.decode(errors='replace')}")
 
     def is_right(self, child: int, name: bytes, iatt: Iatt) -> None:
-        """The object stands at its right place. An earlier pass may have taken the place for a wrong one."""
+        """Record that the object is at its proper location, which an earlier pass may have considered wrong."""
         if self.healing.strays.get((child, iatt.gfid)) == self.at(name):
             del self.healing.strays[child, iatt.gfid]
 
     async def renamed_by_hand(self, child: int, iatt: Iatt) -> bool:
-        """Does the copy have this file at another name only, while the other copies have it only here? Then a person
-        has renamed it."""
+        """Return whether the replica has this file only under another name, while the others have it only here.
+
+        It was then renamed out of band.
+        """
         if not iatt.is_file or iatt.nlink > 1 or (child, iatt.gfid) in self.healing.strays:
             return False
         if not (has := await self.healing.has(child, iatt.gfid)):
@@ -104,11 +107,12 @@ class Places:
         return has
 
     async def _to_record(self, witness: int, sink: int, iatt: Iatt, by_hand: bool) -> list[Missed]:
-        """What goes on record with the blame for a new object:
+        """Return the journal entries that accompany the blame for a new object.
 
-        - A file: that the volume itself writes it.
-        - A directory that the sink has not missed: that it only lacks the names in it. Else they would count as moves
-          that it missed. If a person has moved the directory out of the brick, they would become links to those files.
+        - A file is journaled as a heal target.
+        - For a directory whose creation the sink did not miss, the journal says that the sink merely lacks its entries.
+          Otherwise they would count as missed moves, and if the directory was moved out of the brick, they would become
+          links to the moved files.
         """
         healing, tag = self.healing, copy_tag(self.healing.afr.copies.keys.pending[sink])
         if iatt.is_dir and by_hand:
@@ -117,15 +121,18 @@ class Places:
         return [Missed(b"", tag, ours(iatt.gfid))] if iatt.is_file else []
 
     async def _make(self, sink: int, name: bytes, iatt: Iatt, holders: Sequence[int], by_hand: bool) -> None:
-        """Make a new object. The copies that have it blame the new one first, so that its contents and attributes are
-        healed next. A suspect that is refilled gets them without that."""
+        """Create an object on a sink.
+
+        The holders blame the new copy first, so that its contents and attributes are healed next. An unclean replica
+        that is being rebuilt receives those without blame.
+        """
         healing, node = self.healing, self.healing.child(sink)
         for witness in holders if sink not in healing.afr.suspects.being_refilled else ():
             missed = await self._to_record(witness, sink, iatt, by_hand)
             await healing.add(witness, Loc(iatt.gfid), healing.afr.copies.keys.owed([sink], contents_of(iatt)), missed)
         healing.afr.copies.ask_again(iatt.gfid)
         asked: dict[str, Any] = {"gfid-req": iatt.gfid}
-        if iatt.is_file:  # it is empty at first, and must not be read like that once the other copies are away
+        if iatt.is_file:  # it starts empty, and must not be read like that if the other replicas go offline
             asked[healing.afr.copies.keys.incomplete] = packed(Kind.DATA, 1)
             asked |= await said_of_stand_ins(healing, iatt.gfid, holders)
         making = stamped(healing.call.with_xdata(asked), iatt.ctime_ns, Stamp.ALL)
@@ -140,18 +147,18 @@ class Places:
                 healing.run.made.setdefault(iatt.gfid, set()).add(sink)
 
     async def take_away(self, child: int, name: bytes, iatt: Iatt, needed: bool, holders: Collection[int]) -> None:
-        """Take away what should not stand at a name, and everything below it. The `holders` all have it there.
+        """Remove a wrong object from a name, with everything below it. The `holders` all have it there.
 
-        Only an object that no witness has is removed. Any other is moved to its right place in a later step. Until
-        then it stays at its name if that is in this directory, and not `needed` for another object. Otherwise it is set
-        aside.
+        Only an object that no other replica has (see `Healing.witnesses`) is deleted. Any other is moved to its proper
+        location in a later step. Until then it keeps its name if that is in this directory and not `needed` for another
+        object, and is parked otherwise.
         """
         node, call = self.healing.child(child), self.healing.call
         doomed = [(self.at(name), iatt)]
         directories: list[Loc] = []
         paths = {self.healing.gfid: b""}
         gone = dict[bytes, bool]()
-        """By path, whether the copy has let it go: a disk that cannot be written refuses."""
+        """By path, whether the removal succeeded. A disk that cannot be written refuses it."""
         try:
             while doomed:
                 place, iatt = doomed.pop()
@@ -181,8 +188,10 @@ class Places:
             self.healing.removed += [NameChange(self.healing.name(child), path) for path in gone if gone[path]]
 
     async def take_out_of(self, child: int, loser: Iatt, winners: Collection[int]) -> None:
-        """Before a directory that has lost a conflict is kept beside: set aside what is in it, and what the `winners`
-        have elsewhere. It belongs there, and must not be discarded with the version that has lost."""
+        """Park the objects in a losing directory that the `winners` have elsewhere, before it becomes a conflict copy.
+
+        They belong at those other locations, and must not be discarded with the losing version.
+        """
         healing, todo = self.healing, [loser.gfid]
         while todo:
             directory = todo.pop()
@@ -193,18 +202,20 @@ class Places:
                     todo.append(iatt.gfid)
 
     async def become(self, child: int, name: bytes, iatt: Iatt, wanted: Iatt) -> None:
-        """Give a directory the gfid that other copies have for it. No fop changes a gfid, so its names move into a new
-        directory. It is needed if the directory was made on several copies independently. Its record moves, too."""
+        """Give a directory the gfid that it has on other replicas, after it was created on several independently.
+
+        No fop changes a gfid, so its entries and its change journal are moved into a new directory.
+        """
         healing, node, call = self.healing, self.healing.child(child), self.healing.call
         below = await list_all(node, call, iatt.gfid, needs_all=True)  # before anything is moved
         new = await self._hidden(child, name, wanted.gfid)
-        if not await self._stands_at(child, new, wanted.gfid):  # else a killed heal has made it
+        if not await self._stands_at(child, new, wanted.gfid):  # otherwise a killed heal has created it
             making = call.with_xdata({"gfid-req": wanted.gfid})
             await node.mkdir(making, new, stat.S_IMODE(iatt.mode), 0)
         others = [other for other in range(len(healing.afr.copies.keys.pending)) if other != child]
         missed = told_again(healing.afr, await missed_by_copies(healing.afr, call, iatt.gfid), others)
-        # Without this blame, a file that was moved in here would be taken for one that was moved out. On bricks of
-        # GlusterFS, a file would count as replaced by the one of the same name in the other directory.
+        # Without this blame, a file that was moved in here would be mistaken for one that was moved out. On GlusterFS
+        # bricks, a file would count as replaced by the file of the same name in the other directory.
         if missed or (below and not await keeps_record(node, call)):
             await healing.add(child, Loc(wanted.gfid), healing.afr.copies.keys.owed(others, [Kind.ENTRY]), missed)
         for inside, _ in below:
@@ -216,11 +227,11 @@ class Places:
         healing.remark(name, f"it was also made on {healing.name(child)}: now it has the names of both")
 
     async def set_aside(self, child: int, place: Loc, iatt: Iatt, stays: bool) -> None:
-        """Note where an object stands that will be moved to its right place.
+        """Record the location of a misplaced object, which will be moved to its proper location later.
 
-        1. A file with several names: this one is removed, and the others keep the file.
-        2. It may stay where it is: only the note is made.
-        3. Otherwise it gets a name in this directory that no client sees.
+        1. A file with several links: this link is removed, and the others keep the file.
+        2. If it `stays`, its location is only recorded.
+        3. Otherwise it is parked under a hidden name in this directory.
         """
         healing, node = self.healing, self.healing.child(child)
         if not iatt.is_dir and (await node.lookup(healing.call, Loc(iatt.gfid))).iatt.nlink > 1:
@@ -236,20 +247,23 @@ class Places:
             healing.progress = True
 
     async def _hidden(self, child: int, name: bytes, gfid: Gfid) -> Loc:
-        """A name in this directory that no client sees. The copy is blamed before it is used: if the healer is killed,
-        the next heal looks here."""
+        """Return a hidden name in this directory for parking an object.
+
+        The replica is blamed first, so that the next heal looks here if the healer is killed.
+        """
         healing, former = self.healing, _former(name) or name
         missed = [Missed(former, copy_tag(healing.afr.copies.keys.pending[child]), LACKED)]
         await healing.blame(Kind.ENTRY, (self.sources or frozenset(healing.members)) - {child}, [child], missed)
         return self.at(hidden_name(former, gfid))
 
     async def bring_back(self, child: int, name: bytes, iatt: Iatt) -> bytes:
-        """Give an object that a heal has hidden a name that people see, if no other copy shows it. Returns its name.
-        Three things stay hidden, and are removed then:
+        """Give a parked object a visible name if no other replica shows it. Return its resulting name.
+
+        Three kinds of object stay parked, and are then removed:
 
         - an empty directory;
-        - a file that this very heal has hidden. Another copy had it until now, so a client has just removed it;
-        - a file that the volume has removed since, as the record of the file tells.
+        - a file that this same heal has parked. Another replica had it until now, so a client has just removed it;
+        - a file whose own journal shows that the volume has since removed it.
         """
         healing, others = self.healing, [other for other in self.healing.members if other != child]
         hidden = {other for other in others if self._hides(other, iatt.gfid)}
@@ -279,10 +293,10 @@ class Places:
 
 
 def hidden_name(name: bytes, gfid: Gfid) -> bytes:
-    """The name that an object has while a heal hides it."""
+    """Return the name that an object has while it is parked."""
     return cut(ASIDE + gfid.hex().encode() + b"-" + name)
 
 
 def _former(name: bytes) -> bytes:
-    """The name that an object had before a heal has hidden it; empty if that is not known."""
+    """Return the name that an object had before it was parked, or `b""` if that is not known."""
     return name[len(ASIDE) + GFID_DIGITS + 1 :] if name.startswith(ASIDE) else b""

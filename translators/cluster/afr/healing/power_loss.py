@@ -1,11 +1,11 @@
-"""The full heal after a loss of power. Children that have lost power are suspect (see `children.suspects`).
+"""The full heal after a power loss, which leaves children unclean (see `Suspects`).
 
-1. Some children are suspect: everything is copied to them.
-2. All children are suspect: each has kept only part of what was not fsynced, and may have lost marks. So copies may
-   differ without a mark. Then the outcome of the last change is unknown. That is marked first, and healed like any such
-   change.
+1. If some children are unclean, they are rebuilt: everything is copied to them.
+2. If all are unclean, each has kept only part of what was not fsynced, and may have lost counters. Copies may then
+   differ without any counter, so the last change is in doubt. Such objects are first flagged as dirty, and then healed
+   like any in-doubt change.
 
-When nothing is left to heal, the suspects are told that they are trusted again.
+Once nothing remains to heal, the unclean children are told that they are trusted again.
 """
 
 from __future__ import annotations
@@ -44,12 +44,15 @@ from .comparing import compare_bytes, device, own_xattrs, targets, without_dirty
 log = logging.getLogger("volgraph.afr")
 
 TRUSTED = b"0"
-"""The value of `SUSPECT_KEY` on the root of a brick that ends the suspicion."""
+"""The value of `SUSPECT_KEY` that clears the unclean state when it is set on a brick's root."""
 
 
 async def before_full_heal(afr: ReplicaSet) -> None:
-    """Prepare the heal for suspects, if all children are up. Some are suspect: they are refilled. All are suspect: what
-    differs is marked. Raises the error of a child that cannot be asked."""
+    """Prepare the full heal of unclean children, if all children are online.
+
+    If some are unclean, they will be rebuilt. If all are, the objects that differ are flagged as dirty. Raises the
+    error of a child that cannot be queried.
+    """
     suspects, copies = afr.suspects, afr.copies
     children = [copies.children[child] for child in sorted(suspects.children & copies.up)]
     for outcome in await fan_out(children, Translator.lookup, copies.own_call(), ROOT_LOC):
@@ -64,8 +67,11 @@ async def before_full_heal(afr: ReplicaSet) -> None:
 
 
 async def after_full_heal(afr: ReplicaSet) -> None:
-    """Nothing is left to heal, so tell the suspects that they are trusted, if all children are up. But if the suspects
-    alone are enough for a quorum, only an afr above can know what they have lost. Then that afr tells them."""
+    """Tell the unclean children that they are trusted again, if all children are online.
+
+    Call this once nothing remains to heal. If the unclean children form a quorum by themselves, only an afr above can
+    know what they have lost, so it is left to that afr to tell them.
+    """
     suspects, copies = afr.suspects, afr.copies
     if len(copies.up) < len(copies.children):
         return
@@ -83,9 +89,11 @@ async def after_full_heal(afr: ReplicaSet) -> None:
 
 
 async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
-    """An afr above has healed this one and trusts it again. It has seen only the copies above suspicion, so these
-    refill the others before any brick is told. EPERM: the caller is an application; EINVAL: another value; EIO:
-    something could not be healed."""
+    """Handle the notice from an afr above that it has healed this one and trusts it again.
+
+    That afr has seen only the clean replicas, so the unclean ones are rebuilt from those before any brick is told.
+    Raises EPERM unless this is an internal call, EINVAL for any other value, and EIO if something could not be healed.
+    """
     if call.pid >= 0:
         raise fail(errno.EPERM, SUSPECT_KEY)
     if dict(values) != {SUSPECT_KEY: TRUSTED}:
@@ -108,12 +116,14 @@ async def _trust(afr: ReplicaSet, child: int) -> None:
     afr.suspects.learn(child, False)
 
 
-# --- all copies are suspect ------------------------------------------------------------------------------------------
+# --- all replicas are unclean ----------------------------------------------------------------------------------------
 
 
 async def mark_what_differs(afr: ReplicaSet) -> None:
-    """Mark every object whose good copies differ: the outcome of its last change is unknown. EBUSY: an afr below has to
-    be healed first. Errors of children are raised."""
+    """Flag every object whose good copies differ as dirty, since its last change is in doubt.
+
+    Raises EBUSY if an inner afr must be healed first. Errors of children propagate.
+    """
     await _heal_below(afr)
     seen, waiting = {ROOT_GFID}, [ROOT_GFID]
     while waiting:
@@ -125,7 +135,7 @@ async def mark_what_differs(afr: ReplicaSet) -> None:
 
 
 async def _heal_below(afr: ReplicaSet) -> None:
-    """Heal afrs below first. Until that is done, such an afr shows sometimes one copy and sometimes another."""
+    """Heal the inner afrs first. Until then, such an afr may show a different replica from one call to the next."""
     for node in afr.afrs_below:
         if not (await node.heal(full=True)).clean:
             raise fail(errno.EBUSY, f"{node.name} is not healed yet")
@@ -135,9 +145,11 @@ async def _heal_below(afr: ReplicaSet) -> None:
 
 
 async def _compare_and_mark(afr: ReplicaSet, gfid: Gfid) -> list[Iatt]:
-    """Compare the good copies of one object, and mark it if they differ. A missing copy is noticed when its directory
-    is compared. Returns what is inside, if the object is a directory."""
-    await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+    """Compare the good copies of one object, and flag it as dirty if they differ.
+
+    A missing copy is noticed when its parent is compared. Return the objects in it, if it is a directory.
+    """
+    await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
     asking = afr.copies.own_call().with_xdata({**afr.copies.keys.asked, "list-xattr": 1})
     outcomes = await fan_out(afr.children, Translator.lookup, asking, Loc(gfid))
     found = {
@@ -180,7 +192,7 @@ def _nodes(afr: ReplicaSet, children: Iterable[int]) -> list[Translator]:
 
 
 def _reply_of(outcome: Outcome[LookedUp]) -> LookedUp | None:
-    """None: the child does not have the object. Other errors are raised."""
+    """Return the reply, or None if the child does not have the object. Other errors are raised."""
     if outcome.error is not None and outcome.errno not in ABSENT:
         raise outcome.error
     return outcome.value
@@ -191,7 +203,7 @@ def _differ(things: Sequence[object]) -> bool:
 
 
 def _attributes(afr: ReplicaSet, copy: LookedUp) -> object:
-    """What has to be equal on all copies. The times are left out, because every brick has its own."""
+    """Return the attributes that must be equal on all copies. Times are excluded, since each brick sets its own."""
     iatt, xattrs = copy.iatt, without_dirty_flags(own_xattrs(afr.copies.keys, copy.xdata or {}))
     return iatt.kind, iatt.mode, device(iatt), iatt.uid, iatt.gid, xattrs
 

@@ -1,7 +1,7 @@
-"""How far a comparison of everything has come.
+"""The scrub cursor, which records how far a scrub has got.
 
-A comparison may take days and be interrupted. The next one begins where it ended, and compares the rest afterwards. So
-every file is compared in the end, even if no comparison ever finishes.
+A scrub may take days and be interrupted. The next one resumes at the cursor and then wraps around, so every file is
+eventually compared even if no scrub ever finishes.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from volgraph.graph.lazy_attrs import define, field
 from ..replica_set import ReplicaSet
 
 NOTED_SECONDS = 10.0
-"""The time between two notes on the disk."""
+"""The minimum interval between two writes of the cursor."""
 
 
 @define(eq=False)
 class Progress:
-    """The note is an extended attribute of the root, on the first child that is up."""
+    """The scrub cursor, stored in an xattr of the root on the first online child."""
 
     _afr: ReplicaSet
     _call: Call
@@ -30,15 +30,15 @@ class Progress:
         self._noted_at = self._afr.seams.clock.monotonic()
 
     async def in_turn(self, gfids: Iterable[Gfid]) -> list[Gfid]:
-        """Sort the objects: first those that the last comparison has not reached."""
+        """Sort the objects, starting with those that the last scrub did not reach."""
         order, last = sorted(gfids), b""
-        with suppress(OSError):  # no comparison was interrupted
+        with suppress(OSError):  # no scrub was interrupted
             last = (await self._node.getxattr(self._call, ROOT_LOC, self._key)).values[self._key]
         rest = [gfid for gfid in order if gfid > last]
         return rest + order[: len(order) - len(rest)]
 
     async def reached(self, gfid: Gfid) -> None:
-        """Note this object, unless the last note is recent."""
+        """Move the cursor to this object, unless it was written recently."""
         now = self._afr.seams.clock.monotonic()
         if now - self._noted_at >= NOTED_SECONDS:
             self._noted_at = now
@@ -46,7 +46,7 @@ class Progress:
                 await self._node.setxattr(self._call, ROOT_LOC, {self._key: gfid})
 
     async def ended(self) -> None:
-        """Remove the note: everything is compared."""
+        """Remove the cursor at the end of a scrub."""
         with suppress(OSError):
             await self._node.removexattr(self._call, ROOT_LOC, self._key)
 

@@ -1,8 +1,8 @@
-"""The record of directories that the volume has removed, and that no copy has any more.
+"""Cleanup of the change journals of directories that the volume has removed and no replica has any more.
 
-The record of a directory outlives it: a copy that is back loses just the names that it missed, and with them the
-directory. A new disk in its place never had the directory. If the record stayed then, and an older disk brought the
-directory back one day, the files in it would be removed again, and those beside it not.
+A directory's journal outlives it, so that a returning replica loses exactly the entries whose removal it missed, and
+then the directory. A replacement disk never had the directory. If the journal stayed in that case, and an older disk
+later brought the directory back, the files in it would be removed again while those next to it would not.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ from .healing import Healing
 
 
 async def forget_removed_directories(healing: Healing, names: OnRecord, copies: Collection[int]) -> None:
-    """`names`: what these copies have missed in a directory whose names are healed."""
+    """Delete the journals of the removed directories that `names` refers to.
+
+    `names` is the journal of what these `copies` missed in a directory whose entries are now healed.
+    """
     todo = _directories(names, copies)
     while todo:
         gfid, child = todo.pop()
@@ -30,13 +33,15 @@ async def forget_removed_directories(healing: Healing, names: OnRecord, copies: 
 
 
 async def has_removed(healing: Healing, child: int, gfid: Gfid) -> bool:
-    """Did the volume empty and remove a directory on this copy, while another one was away?"""
+    """Return whether the volume emptied and removed a directory on this replica while another was offline."""
     return not await healing.has(child, gfid) and bool(await read_record(healing.child(child), healing.call, gfid))
 
 
 async def forget_tree(healing: Healing, gfid: Gfid, holders: Collection[int]) -> None:
-    """Delete what is on record of the `holders` of a directory, in it and in those that stood below it. The lower ones
-    come first: if the heal is killed, the next one still finds them."""
+    """Delete the journal entries about the `holders` for a directory and its former subdirectories.
+
+    The deepest come first, so that the next heal still finds the rest if this one is killed.
+    """
     others = set(healing.members).difference(holders)
     found = {gfid: None}
     todo = [gfid]
@@ -51,7 +56,7 @@ async def forget_tree(healing: Healing, gfid: Gfid, holders: Collection[int]) ->
 
 
 def _directories(names: OnRecord, copies: Collection[int]) -> list[tuple[Gfid, int]]:
-    """Those that stood at a name, each with the copy that missed the change."""
+    """Return the directories among the pre-images, each with the replica that missed the change."""
     return [
         (stood.gfid, child)
         for name, parts in names.items()

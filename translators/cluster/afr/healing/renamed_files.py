@@ -1,8 +1,8 @@
-"""Files that a person has renamed on a disk while it was away, and that the volume has written since.
+"""Detection of files that were renamed out of band on an offline replica, and since written through the volume.
 
-They are two files now: `mv x x.old` is how many people make a backup. But both have one gfid, and no mark tells of the
-rename. So before an old version on a local disk is overwritten, the heal looks whether it still has the name that the
-file has on a good copy. If not, the directory is healed first, which gives one of the two a gfid of its own.
+They are two files now: `mv x x.old` is a common way to make a backup. But both have the same gfid, and no counter shows
+the rename. So before overwriting an old version on a local disk, the heal checks that it still has the name that the
+file has on a source. If not, the directory is healed first, which gives one of the two a new gfid.
 """
 
 from __future__ import annotations
@@ -23,8 +23,10 @@ from .whereabouts import stands
 
 
 async def name_it_lacks(healing: Healing, source: int, sinks: Collection[int]) -> Loc | None:
-    """The name of the file on the source, if a sink has its old bytes at another one. None also if the name is not
-    found soon (see `Whereabouts.find_soon`)."""
+    """Return the file's location on the source if a sink has its old contents under another name, or else None.
+
+    The result is also None if the name is not found quickly (see `Whereabouts.find_soon`).
+    """
     old = [healing.child(sink) for sink in sorted(sinks) if healing.copies[sink].iatt.size]
     local = list(filter(_is_local, old))
     if not local or healing.copies[source].iatt.nlink > 1 or healing.gfid in healing.run.renamed:
@@ -40,8 +42,10 @@ async def name_it_lacks(healing: Healing, source: int, sinks: Collection[int]) -
 async def require_same_name(
     healing: Healing, source: int, sinks: Collection[int], found: Callable[[Gfid], None]
 ) -> None:
-    """AfterOthers, once in a heal: a sink has the file at another name. A part of the file is no version to keep: it is
-    completed first, and the directory follows."""
+    """Raise AfterOthers, once per heal, if a sink has the file under another name.
+
+    A partial copy is not a version worth keeping. It is completed first, and the directory is healed afterwards.
+    """
     if (place := await name_it_lacks(healing, source, sinks)) is not None:
         healing.run.renamed.add(healing.gfid)
         for directory in await _way_that_differs(healing, source, sinks, place.parent):
@@ -53,8 +57,10 @@ async def require_same_name(
 
 
 async def _way_that_differs(healing: Healing, source: int, sinks: Collection[int], directory: Gfid) -> list[Gfid]:
-    """The directories down to this one, from the lowest that the sinks have at its place. A person may have taken the
-    others away, and no mark leads to them."""
+    """Return the directories down to `directory`, from the deepest that all sinks have at the same location.
+
+    The others may have been moved away out of band, and no counter leads to them.
+    """
     way, call = [directory], healing.call
     while way[0] != ROOT_GFID:
         place = await healing.run.whereabouts.find_soon(healing.child(source), call, way[0])
@@ -65,8 +71,11 @@ async def _way_that_differs(healing: Healing, source: int, sinks: Collection[int
 
 
 async def has_name_from_a_person(healing: Healing, child: int, gfid: Gfid) -> bool:
-    """For a file that the volume has moved while the child was away: has a person renamed it there, too? Then its name
-    there is on no record, and nothing would remove it: both names would be one file for ever. False in any doubt."""
+    """Return whether a file that the volume moved while the child was offline was also renamed there out of band.
+
+    Its name there is then in no journal, so nothing would remove it, and both names would stay one file forever. Return
+    False in case of doubt.
+    """
     afr, node, call = healing.afr, healing.child(child), healing.call
     if healing.away or afr.suspects.children or afr.afrs_below:
         return False
@@ -87,7 +96,7 @@ async def has_name_from_a_person(healing: Healing, child: int, gfid: Gfid) -> bo
 
 
 async def was_used_alone(healing: Healing, child: int) -> bool:
-    """Has a program changed anything on this copy that another one lacks? That is rare, and worth a search."""
+    """Return whether this replica has changes that another lacks. That is rare, and justifies a tree search."""
     afr, known = healing.afr, healing.run.used_alone
     if afr.copies.quorum.overlaps or not afr.has_only_our_bricks:
         return False

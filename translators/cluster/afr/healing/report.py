@@ -1,4 +1,4 @@
-"""The result of a heal, for callers and for people."""
+"""The heal report: the result of a heal, for callers and for display."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from volgraph.graph.lazy_attrs import define, field, frozen
 
 
 class NamedPath(bytes):
-    """A path as bytes, because names on a brick need not be text. It also equals its text: `item.path == "/photos"`."""
+    """A path as bytes, since names on a brick need not be text.
+
+    It also compares equal to its text: `item.path == "/photos"`.
+    """
 
     __slots__ = ()
     __hash__ = bytes.__hash__
@@ -28,8 +31,11 @@ class NamedPath(bytes):
 
 @define
 class Version:
-    """What one copy has. `size` is in bytes, `mtime_ns` is the time of the last change of the contents, `kind` is file,
-    directory, symlink or special file; or `file on SET` for a link to a file on another set of a GlusterFS cluster."""
+    """One replica's version of an object.
+
+    `size` is in bytes, and `mtime_ns` is the modification time. `kind` is file, directory, symlink or special file; or
+    `file on SET` for a link to a file on another replica set of a GlusterFS cluster.
+    """
 
     copy: str
     size: int
@@ -42,17 +48,19 @@ class Version:
 
 
 DAMAGED_ON = "damaged on the disk of"
-"""How the reason begins for an object that the file system of a copy cannot read."""
+"""The prefix of the reason for an object that a replica's file system cannot read."""
 MOVED_ELSEWHERE = "the directory that it moved to must be healed first"
 NOWHERE_WHOLE = "no disk has the whole file"
-"""Why a person decides about a file of which only parts are left."""
+"""The reason for a split-brain in which only partial copies of a file are left."""
 KINDS = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "symlink"}
 
 
 @define
 class Conflict:
-    """Versions of which none is known to be right. `name` is a name in the directory that the item is about. It is
-    empty if the conflict is about the object itself."""
+    """A split-brain: versions of which none is known to be right.
+
+    `name` is an entry of the directory that the item refers to. It is empty if the conflict concerns the object itself.
+    """
 
     reason: str
     versions: tuple[Version, ...] = ()
@@ -64,7 +72,7 @@ class Conflict:
 
 
 def difference(one: str, first: Iatt, two: str, second: Iatt) -> str:
-    """The first difference in owner or mode between two copies, for people; empty if there is none."""
+    """Describe the first difference in owner or mode between two copies. Return "" if there is none."""
     if (first.uid, first.gid) != (second.uid, second.gid):
         return f"it belongs to {first.uid}:{first.gid} on {one}, to {second.uid}:{second.gid} on {two}"
     if first.mode != second.mode and not first.is_symlink:
@@ -74,8 +82,10 @@ def difference(one: str, first: Iatt, two: str, second: Iatt) -> str:
 
 @frozen
 class NameChange:
-    """A name that a heal has taken from the copy, or that came back from it: no other copy had it. `path` begins at the
-    directory that was healed."""
+    """An entry that a heal removed from the replica `copy`, or restored from it because no other had it.
+
+    `path` is relative to the healed directory.
+    """
 
     copy: str
     path: bytes
@@ -83,13 +93,15 @@ class NameChange:
 
 @define
 class HealItem:
-    """One object that bears marks, or is in conflict. `blamed` are the children that missed something, `sources` those
-    that have everything.
+    """The report on one object that has changelog counters or is in split-brain.
 
-    `reason` says why the object is not healed, and `conflicts` what a person has to decide. `removed` are names that
-    the volume had removed while a copy was away; `came_back` those that may have been removed on the others. An afr
-    knows `path` only if it has healed all directories above. Otherwise `Volume` fills it in. `damaged` are the copies
-    whose disk finds the object damaged: a person has to repair that disk first.
+    - `blamed` are the children that missed something, and `sources` those that have everything.
+    - `reason` says why the object is not healed, and `conflicts` what the operator has to decide.
+    - `removed` are entries that the volume had removed while a replica was offline. `came_back` are restored entries
+      that may have been removed on the other replicas.
+    - `path` is known to an afr only if it has healed all ancestors too. Otherwise `Volume` fills it in.
+    - `damaged` are the replicas whose file system reports the object as damaged. The operator must repair those disks
+      first.
     """
 
     gfid: Gfid
@@ -105,8 +117,12 @@ class HealItem:
 
 @define
 class HealReport:
-    """`pending` waits, mostly for a child that is down; `split_brain` waits for a person's decision; `failed` met an
-    error. `unlisted` counts what was healed and is not in `healed`: a healer in the background keeps no long lists."""
+    """The results of a heal, by outcome.
+
+    `pending` objects are waiting, usually for an offline child. `split_brain` objects need the operator's decision, and
+    `failed` ones hit an error. `unlisted` counts healed objects that are not in `healed`, since a background heal
+    limits the length of that list.
+    """
 
     healed: list[HealItem] = field(factory=list)
     pending: list[HealItem] = field(factory=list)
@@ -115,7 +131,7 @@ class HealReport:
     unlisted: int = 0
 
     def __repr__(self) -> str:
-        """Short, as people see it in a notebook: a disk that is back may have missed thousands of files."""
+        """Return counts only, for use in a notebook: a returning replica may have missed thousands of files."""
         left = f"{len(self.pending):,} pending, {len(self.split_brain):,} in conflict, {len(self.failed):,} failed"
         return f"<HealReport: {len(self.healed) + self.unlisted:,} healed, {left}>"
 
@@ -132,10 +148,10 @@ class HealReport:
 
     @property
     def clean(self) -> bool:
-        """Nothing is left to heal."""
+        """Whether nothing is left to heal."""
         return not (self.pending or self.split_brain or self.failed)
 
     @property
     def waits_for_repair(self) -> bool:
-        """Nothing is left to heal, but for what a disk finds damaged. The other copies have that on record."""
+        """Whether nothing is left to heal except damaged objects, which the other replicas have journaled."""
         return not (self.pending or self.split_brain) and all(item.damaged for item in self.failed)

@@ -1,7 +1,7 @@
-"""How a person decides between versions of which none is known to be right.
+"""Split-brain policies: how the operator chooses between versions of which none is known to be right.
 
-The decision is used for conflicts and for nothing else. The version that loses is kept beside the other one, unless it
-is to be discarded.
+A policy applies to split-brains and nothing else. The losing version is saved as a conflict copy, unless the policy
+discards it.
 """
 
 from __future__ import annotations
@@ -16,27 +16,30 @@ SOURCE = "source="
 RULES = ("newest", "largest", "majority")
 FORMS = f"{SOURCE}CHILD, {', '.join(RULES[:-1])} or {RULES[-1]}"
 GLUSTERFS = {"mtime": "newest", "ctime": "newest", "size": "largest", "none": ""}
-"""The values of GlusterFS's option favorite-child-policy, and what they are called here."""
+"""Maps the values of GlusterFS's option favorite-child-policy to the rules here."""
 
 CLOCKS_DIFFER_NS = 60 * 10**9
-"""A time that is further ahead than this is wrong, and cannot be compared."""
+"""A timestamp further in the future than this is considered wrong, and is not compared."""
 
 
 def refused(text: str, children: Collection[str]) -> OSError:
-    """EINVAL, with what to write instead."""
+    """Return the EINVAL error for an invalid policy, listing the valid forms."""
     return OSError(
         errno.EINVAL, f"'{text}' decides nothing: write {FORMS}; the children are {', '.join(children) or 'none'}"
     )
 
 
 class Undecided(Exception):
-    """The rule cannot decide this conflict. The message says why."""
+    """The policy cannot resolve this split-brain. The message says why."""
 
 
 @frozen
 class Policy:
-    """`source` is the name of the child that is right. If it is empty, `rule` decides, and if both are empty, a person
-    has to. `discard`: the versions that lose are not kept."""
+    """A rule for resolving split-brains.
+
+    `source` is the name of the child that wins. If it is empty, `rule` decides; if both are empty, the operator has to.
+    With `discard`, losing versions are not saved.
+    """
 
     rule: str = ""
     source: str = ""
@@ -44,7 +47,7 @@ class Policy:
 
     @classmethod
     def parse(cls, text: str, children: Collection[str], discard: bool = False) -> Policy:
-        """EINVAL, with what to write instead."""
+        """Parse a policy. Raises EINVAL, listing the valid forms, if `text` is invalid."""
         text = GLUSTERFS.get(text, text)
         if text in RULES or not text:
             return cls(text, "", discard)
@@ -60,8 +63,7 @@ class Policy:
     def choose(
         self, versions: Mapping[int, Iatt], groups: Sequence[frozenset[int]], names: Sequence[str], now_ns: int
     ) -> frozenset[int]:
-        """The copies that are right. Each of the `groups` holds copies that are alike. Undecided: the policy cannot
-        tell."""
+        """Return the winner among the `groups` of identical copies. Raises Undecided if the policy cannot decide."""
         if not self.decides:
             raise Undecided
         if self.source:
@@ -80,7 +82,7 @@ class Policy:
 
 
 def _file_of(versions: Mapping[int, Iatt], group: frozenset[int]) -> Iatt:
-    """The file that a group of copies has. Undecided: it is a directory, which has no size or time to go by."""
+    """Return the attributes of a group's file. Raises Undecided for a directory, whose size and time mean nothing."""
     iatt = versions[min(group)]
     if iatt.is_dir:
         raise Undecided("one version is a directory: decide with source=CHILD")
@@ -88,7 +90,7 @@ def _file_of(versions: Mapping[int, Iatt], group: frozenset[int]) -> Iatt:
 
 
 def _most(groups: Mapping[frozenset[int], int], tie: str) -> frozenset[int]:
-    """The group of the highest value. Undecided, with the message `tie`: several groups have it."""
+    """Return the group with the highest value. Raises Undecided with the message `tie` if there are several."""
     most = max(groups.values())
     best = [group for group, value in groups.items() if value == most]
     if len(best) > 1:

@@ -1,8 +1,8 @@
-"""Marks that came out of a backup, together with their file.
+"""Detection of changelog counters that were restored from a backup along with their file.
 
-A backup that was made while a copy was away has files that blame that copy. If a person restores such a file later, it
-blames that copy again, although that one was healed long ago and may have the work of today. The record of missed
-changes is not restored with a file, and that tells such a mark from a true one.
+A backup taken while a replica was offline has files that blame that replica. If such a file is restored later, it
+blames the replica again, although that was healed long ago and may have current data. The change journal is not
+restored with a file, which distinguishes such counters from real ones.
 """
 
 from __future__ import annotations
@@ -16,8 +16,11 @@ from .healing import Healing
 
 
 async def doubt_restored_marks(healing: Healing, quick: bool = False) -> None:
-    """Make a conflict of a file if a blamed copy was written after all that blame it, holds other bytes, and is not on
-    record as having missed anything. The file must be locked. `quick`: a caller waits, so a long file is not read."""
+    """Put a file into split-brain if its counters appear to come from a backup.
+
+    That is the case if a blamed copy was written after all its accusers, has different contents, and has no journal
+    entry. The file must be locked. With `quick`, a caller is waiting, so a large file is not read.
+    """
     afr, copies = healing.afr, healing.copies
     later = later_than_accusers(copies) - afr.copies.unfilled - afr.choice.shared
     if not later:

@@ -1,7 +1,7 @@
-"""Which files can be healed many at once, and what each of them needs.
+"""Selection of the files that can be healed in batches, and of what each needs.
 
-These are small files of which some copies have missed changes, while the others have missed none. Everything else goes
-through the steps of `one_object`, such as unknown outcomes, copies that blame each other, capabilities and holes.
+These are small files of which some copies have missed changes and the others none. Everything else goes through
+`heal_object`, including in-doubt changes, mutual blame, file capabilities and holes.
 """
 
 from __future__ import annotations
@@ -22,30 +22,33 @@ from .healing import Healing, lacking
 from .keeping import CAPABILITY
 
 BYTES_MAX = 64 << 10
-"""Longer files are healed one by one."""
+"""Larger files are healed individually."""
 PAGE = 4096
-"""No file system makes a smaller hole."""
+"""No file system creates a smaller hole."""
 
 
 @frozen
 class Need:
-    """What the copies of a file need that missed changes, the `sinks`. They get it from the `sources`."""
+    """What the `sinks` of a file need from its `sources`."""
 
     sources: frozenset[int]
     sinks: frozenset[int]
     data: Buffer | None
-    """The bytes of the file; None if the sinks missed only changes of attributes."""
+    """The contents of the file, or None if the sinks missed only metadata changes."""
     to_write: frozenset[int]
-    """The sinks that hold other bytes than `data`."""
+    """The sinks whose contents differ from `data`."""
     attributes: NewAttributes
     xattrs: Mapping[int, Mapping[str, bytes]]
-    """By sink, the extended attributes that it lacks or has with another value."""
+    """By sink, the xattrs that it lacks or has with a different value."""
     unsaid: Mapping[int, frozenset[int]]
-    """By sink, the copies of which it does not say yet that they are to hold no bytes."""
+    """By sink, the arbiters of the file that it does not record yet."""
 
 
 def need_of(healing: Healing) -> Need | None:
-    """What a file needs whose copies were asked for `CONTENT_KEY`, too. None: it has to be healed by itself."""
+    """Return what a file needs, or None if it must be healed individually.
+
+    Its copies must have been looked up with `CONTENT_KEY`.
+    """
     copies, sinks = healing.copies, frozenset(lacking(healing.copies))
     if not _are_simply_behind(healing, sinks) or may_hide_an_edit(healing) or later_than_accusers(copies):
         return None
@@ -79,8 +82,10 @@ def need_of(healing: Healing) -> Need | None:
 
 
 def need_of_missing(healing: Healing, sinks: frozenset[int]) -> Need | None:
-    """What the `sinks` need that lack the file, while all other copies were asked for `CONTENT_KEY`, too. None: it has
-    to be made by itself."""
+    """Return what the `sinks` that lack a file need, or None if it must be created individually.
+
+    All other copies must have been looked up with `CONTENT_KEY`.
+    """
     copies = healing.copies
     if healing.compares or copies.keys() | sinks != set(range(len(healing.afr.children))) or copies.keys() & sinks:
         return None
@@ -105,7 +110,7 @@ def _kinds_missed(healing: Healing, sources: Collection[int], sink: int) -> tupl
 
 
 def _are_simply_behind(healing: Healing, sinks: frozenset[int]) -> bool:
-    """Is this a file of which the `sinks` have missed changes, and all other copies none?"""
+    """Return whether this is a file of which the `sinks` have missed changes and all other copies none."""
     copies = healing.copies
     if healing.compares or not sinks or len(copies) < len(healing.afr.children) or not copies.keys() > sinks:
         return False
@@ -114,20 +119,20 @@ def _are_simply_behind(healing: Healing, sinks: frozenset[int]) -> bool:
         return False
     if _is_special(healing):
         return False
-    # A sink may bear the mark of a change that it missed: it is the sources that tell the outcome.
+    # A sink may be dirty from a change that it missed. The sources determine the outcome.
     if any(copies[sink].record.accuses if sink in sinks else any(copies[sink].record.dirty) for sink in copies):
         return False
     return not any(copies[sink].iatt.mode & PROGRAM_BITS for sink in sinks)
 
 
 def _is_special(healing: Healing) -> bool:
-    """Has a copy attributes that are healed by themselves?"""
+    """Return whether a copy has xattrs that require an individual heal."""
     special = {CAPABILITY, *healing.afr.copies.keys.moved}
     return not all(map(special.isdisjoint, healing.xattrs.values()))
 
 
 def _holds(healing: Healing, child: int, data: Buffer) -> bool:
-    """Does a copy hold exactly these bytes?"""
+    """Return whether a copy's contents equal `data`."""
     there: Any = healing.xattrs[child].get(CONTENT_KEY, b"")
     return healing.copies[child].iatt.size == len(data) and bytes(there) == bytes(data)
 

@@ -1,24 +1,25 @@
-"""Healing many small files at once.
+"""Batch heal of small files.
 
-A file alone takes dozens of fops, most of which wait for the disk or for the network. So files are healed in batches.
-Each step is sent for many files before any answer is awaited, and one sync serves the whole batch:
+Healing one file takes dozens of fops, most of which wait for the disk or the network. In a batch, each step is sent for
+many files before any reply is awaited, and one sync covers them all:
 
-1. Lock the files against other healers. A file that is busy is left out.
-2. Have each copy that will be overwritten say itself that it is not complete, and sync that. A new file has said so
-   since it was made: only a brick that keeps such marks apart from its files syncs them. A file that a person has
-   changed is left out.
-3. Lock the files against changes, too.
-4. Inspect all copies. A file that is no simple case (see `simple_files`) is left out.
-5. Put on record that the volume itself writes the copies that are behind. A killed heal then leaves no file that looks
-   like an edit by a person. These copies are blamed already.
-6. Write the bytes and the attributes.
-7. Let clients change the files again. Other healers still keep off.
-8. When the batch is full, or has taken `BATCH_SECONDS`: sync what was written.
-9. Take back the marks that were read in step 4. Sync that.
+1. Lock the files against other healers. Skip any that is busy.
+2. Flag each copy that will be overwritten as partial, and sync the flag. A new file has had the flag since its
+   creation, and only a brick that stores counters separately from its files syncs it. Skip any file that was edited out
+   of band.
+3. Lock the files against clients too.
+4. Inspect all copies. Skip any file that is not a simple case (see `need_of`).
+5. Journal the sinks as heal targets, so that a killed heal leaves nothing that looks like an out-of-band edit. The
+   sinks are already blamed.
+6. Write the data and the attributes.
+7. Let clients change the files again. Other healers stay locked out.
+8. When the batch is full or has taken `BATCH_SECONDS`, sync what was written.
+9. Clear the counters read in step 4, and sync again.
 
-Between steps 7 and 9 a client may change a file. What a copy misses then adds to its blame, and so stays on record.
+A client may change a file between steps 7 and 9. A change that a copy misses then adds to its blame, and so stays
+pending.
 
-A file that is left out, or that meets an error, is healed by itself afterwards.
+A file that is skipped or hits an error is healed individually afterwards.
 """
 
 from __future__ import annotations
@@ -50,9 +51,9 @@ from .simple_files import BYTES_MAX, Need, need_of
 
 ADD = XattropKind.ADD_ARRAY
 AT_ONCE = 32
-"""So many files are locked against changes at the same time. That is for some 20 ms on a local disk."""
+"""The number of files locked against clients at a time. They stay locked for about 20 ms on a local disk."""
 BATCH_SECONDS = 0.1
-"""A batch takes no more files after this time. A client that removes one of them waits for the end of the batch."""
+"""A batch accepts no more files after this time. A client that removes one of them waits for the batch to end."""
 BATCH_MAX = 512
 
 
@@ -62,13 +63,13 @@ class SmallFile:
 
     healing: Healing
     lock: InodeLock
-    """All bytes and the attributes."""
+    """Covers all data and the attributes."""
     locked_on: Collection[int]
     """The children on which the file is locked."""
     locked: set[str] = field(factory=set)
     """The domains in which the lock may be held."""
     answers: list[Outcome[Any]] = field(factory=list)
-    """The outcomes of the last step, in the order in which the children were asked."""
+    """The outcomes of the last step, in the order in which the children were called."""
     need: Need = field(init=False)
 
     @property
@@ -77,7 +78,7 @@ class SmallFile:
 
 
 def _that_blamed(file: SmallFile) -> list[int]:
-    """The copies that had blamed others."""
+    """Return the sources that were blaming other copies."""
     return [child for child in file.need.sources if file.healing.copies[child].record.accuses]
 
 
@@ -86,7 +87,11 @@ Ask = Callable[[SmallFile, Answers[Any]], object]
 
 
 def can_heal_many(afr: ReplicaSet, run: Run) -> bool:
-    """May small files be healed in batches? Not if a copy is away or suspect, nor if all copies are compared."""
+    """Return whether small files may be healed in batches.
+
+    They may not if a replica is offline, unclean or shared with other clients, if there is an afr below, or during a
+    scrub or the resolution of split-brains.
+    """
     doubtful = run.thorough or run.resolving or afr.suspects.children or afr.suspects.being_refilled
     plain = not afr.afrs_below and not afr.choice.shared
     return not doubtful and len(afr.copies.up) == len(afr.children) and plain
@@ -95,7 +100,7 @@ def can_heal_many(afr: ReplicaSet, run: Run) -> bool:
 def say_it_is_ours(
     afr: ReplicaSet, call: Call, gfid: Gfid, sources: Iterable[int], sinks: Iterable[int], to: Answers[Any]
 ) -> None:
-    """Have the `sources` put on record that the volume itself writes the `sinks`."""
+    """Journal the `sinks` as heal targets on the `sources`."""
     told = [afr.copies.keys.pending[child] for child in sorted(sinks)]
     saying = call.with_xdata({MISSED_KEY: pack(Missed(b"", copy_tag(key), ours(gfid)) for key in told)})
     nodes = [afr.children[child] for child in sorted(sources)]
@@ -103,8 +108,10 @@ def say_it_is_ours(
 
 
 async def heal_many(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tuple[list[HealedFile], list[Gfid]]:
-    """Take files from `waiting`, as many as a batch holds. Returns those that are healed now, and those that have to be
-    healed by themselves."""
+    """Heal one batch of files, taken from `waiting`.
+
+    Return those that were healed, and those that must be healed individually.
+    """
     batch, taken = Batch(afr, run), list[Gfid]()
     now = afr.seams.clock.monotonic
     end = now() + BATCH_SECONDS
@@ -116,7 +123,7 @@ async def heal_many(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tup
             taken += some
             with afr.transactions.released(some):
                 await batch.copy(some)
-            await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+            await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
         healed = await batch.absolve()
     finally:
         await batch.unlock(batch.files)
@@ -134,7 +141,7 @@ class Batch:
     """The files that are locked."""
     call: Call = field(init=False)
     _began: int = field(init=False)
-    """The value of `Copies.generation` at the beginning."""
+    """The membership epoch (`Copies.generation`) at the start."""
 
     def __attrs_post_init__(self) -> None:
         self.call = attrs.evolve(self.afr.copies.own_call(), attributes=False)
@@ -143,7 +150,7 @@ class Batch:
     # --- copying -----------------------------------------------------------------------------------------------------
 
     async def copy(self, gfids: Iterable[Gfid]) -> None:
-        """Steps 1 to 7 for some files. Those that are left out are unlocked again."""
+        """Run steps 1 to 7 for these files. Skipped files are unlocked again."""
         everywhere = range(len(self.afr.children))
         new = [self._file(gfid, everywhere) for gfid in gfids]
         files = await self._locked(new, self.afr.healing_domain)
@@ -162,7 +169,7 @@ class Batch:
         self.files = [file for file in self.files if file.locked]
 
     def _file(self, gfid: Gfid, locked_on: Collection[int]) -> SmallFile:
-        """Take a file into the batch."""
+        """Add a file to the batch."""
         file = SmallFile(Healing(self.afr, gfid, self.call, self.run), InodeLock(Loc(gfid), Flock()), locked_on)
         self.files.append(file)
         return file
@@ -174,7 +181,7 @@ class Batch:
         harmless: Collection[int] = (),
         answers: Answers[Any] | None = None,
     ) -> list[SmallFile]:
-        """Take one step for all files at once. Returns the files that met no error, but for `harmless` ones."""
+        """Run one step for all files concurrently. Return those that hit no error other than `harmless` ones."""
         answers = Answers() if answers is None else answers
         ends = list[int]()
         for file in files:
@@ -196,7 +203,7 @@ class Batch:
         return {"list-xattr": 1, **self.afr.copies.keys.asked, **settling(Kind.DATA, Kind.METADATA)}
 
     async def _inspected(self, files: Sequence[SmallFile]) -> list[SmallFile]:
-        """Those of the files that are simple cases, with their `need`."""
+        """Inspect the files, and return the simple cases with their `need` set."""
         asked = self._questions
         asking = self.call.with_xdata(asked)
         asking_for_bytes = self.call.with_xdata({CONTENT_KEY: BYTES_MAX, **asked})
@@ -223,7 +230,7 @@ class Batch:
         return simple
 
     async def _read_on(self, child: int, files: Sequence[SmallFile]) -> list[SmallFile]:
-        """Get the bytes by `readv`. A lookup would tell them as they are stored, past a cipher below this child."""
+        """Fetch the contents with `readv`, since a lookup would bypass a cipher below this child."""
 
         def ask(file: SmallFile, to: Answers[Any]) -> None:
             iatt = file.healing.found[child].iatt
@@ -237,14 +244,17 @@ class Batch:
         return files
 
     async def _marked_as_incomplete(self, files: Sequence[SmallFile]) -> list[SmallFile]:
-        """Step 2. No client has to wait for this sync."""
+        """Run step 2. No client has to wait for this sync."""
         new = [file for file in files if file.healing.gfid in self.run.made]
         old = await self._unchanged_by_hand(await self._inspected([file for file in files if file not in new]))
         marked = await self._synced(await self._each(old, self._say_incomplete), self._with_old_bytes)
         return await self._marks_first(new + marked)
 
     async def _marks_first(self, files: list[SmallFile]) -> list[SmallFile]:
-        """No loss of power may keep some of the bytes and lose the mark. One sync of a copy serves all its files."""
+        """Sync the flags of new files, so that a power loss cannot keep some of the data and lose the flag.
+
+        One sync per replica covers all its files.
+        """
         if not self.afr.ensure_durability:
             return files
         asking, answers = self.call.with_xdata({MARKS_FIRST_KEY: 1}), Answers[Any]()
@@ -256,7 +266,7 @@ class Batch:
         return [file for file in files if failed.isdisjoint(self.run.made.get(file.healing.gfid, ()))]
 
     async def _unchanged_by_hand(self, files: Sequence[SmallFile]) -> list[SmallFile]:
-        """Leave out each file of which a person has changed or renamed a copy that would be overwritten."""
+        """Skip each file of which a copy that would be overwritten was edited or renamed out of band."""
 
         def ask(file: SmallFile, to: Answers[Any]) -> None:
             if self._with_old_bytes(file):
@@ -266,7 +276,7 @@ class Batch:
         return [file for file in await self._each(files, ask, NO_RECORD) if await self._is_as_recorded(file)]
 
     def _with_old_bytes(self, file: SmallFile) -> list[int]:
-        """The copies of which bytes would be overwritten."""
+        """Return the sinks that have data which would be overwritten."""
         return [child for child in file.need.to_write if file.healing.copies[child].iatt.size]
 
     async def _is_as_recorded(self, file: SmallFile) -> bool:
@@ -279,10 +289,10 @@ class Batch:
                 return False
         return await name_it_lacks(file.healing, min(file.need.sources), file.need.to_write) is None
 
-    # --- the steps for one file --------------------------------------------------------------------------------------
+    # --- steps for one file ------------------------------------------------------------------------------------------
 
     def _say_it_is_ours(self, file: SmallFile, to: Answers[Any]) -> None:
-        """This is also said of a copy that has the bytes already: its times are about to change."""
+        """Journal the sinks as heal targets, even those that already have the data: their times are about to change."""
         gfid = file.healing.gfid
         sinks = file.need.sinks - self.run.made.get(gfid, set())
         if sinks and file.need.data is not None:
@@ -294,7 +304,10 @@ class Batch:
         to.wind(self._nodes(silent), Translator.xattrop, self.call, file.healing.loc, ADD, values)
 
     def _is_marked(self, file: SmallFile) -> bool:
-        """Not, for example, if a client has changed the file since step 2."""
+        """Return whether all copies to be written are flagged as partial.
+
+        They may not be if, for example, a client has changed the file since step 2.
+        """
         return all(any(file.healing.copies[child].record.incomplete) for child in file.need.to_write)
 
     def _shorten(self, file: SmallFile, to: Answers[Any]) -> None:
@@ -313,16 +326,16 @@ class Batch:
 
     def _set_attributes(self, file: SmallFile, to: Answers[Any]) -> None:
         source = file.healing.copies[min(file.need.sources - file.healing.stand_ins)].iatt
-        call = stamped(self.call, source.ctime_ns, 0)  # bricks of GlusterFS take the ctime from the stamp
+        call = stamped(self.call, source.ctime_ns, 0)  # GlusterFS bricks take the ctime from the stamp
         to.wind(self._nodes(file.need.sinks), Translator.setattr, call, file.healing.loc, file.need.attributes)
 
-    # --- absolving ---------------------------------------------------------------------------------------------------
+    # --- clearing counters -------------------------------------------------------------------------------------------
 
     async def absolve(self) -> list[HealedFile]:
-        """Steps 8 and 9. Returns the files that are healed."""
+        """Run steps 8 and 9, and return the healed files."""
         files = await self._synced(self.files, lambda file: file.need.sinks)
         if self.afr.copies.generation != self._began:
-            return []  # a child went or came: it may have lost its power, and with it what was written before the sync
+            return []  # membership changed: a child may have lost power, and with it the writes before the sync
         files = await self._each(files, self._take_back)
         await self._each(list(filter(self._has_missed_more_since_made, files)), self._say_it_is_ours)
         for file in files:
@@ -331,14 +344,17 @@ class Batch:
         return [HealedFile(each.gfid, *each.roles()) for each in healed]
 
     def _has_missed_more_since_made(self, file: SmallFile) -> bool:
-        """After the marks were taken back. The record then still tells what a copy held before it was made anew, and
-        the next heal would take its bytes for a person's."""
+        """Return whether a copy that this heal created is still blamed after the counters were cleared.
+
+        The journal then still has the pre-image from before the copy was recreated, and the next heal would take its
+        contents for an out-of-band edit.
+        """
         keys, copies = self.afr.copies.keys, file.healing.copies
         made = [keys.pending[child] for child in file.need.sinks if copies[child].record.was_made_whole]
         return any(unpacked(each.reply.values.get(key))[Kind.DATA] for each in file.answers for key in made)
 
     async def _synced(self, files: list[SmallFile], which: Callable[[SmallFile], Collection[int]]) -> list[SmallFile]:
-        """Put the files on the disks of these children."""
+        """Sync each file on the children that `which` selects. Return the files for which that succeeded."""
         gathered = self.call.with_xdata({GATHERED_SYNC_KEY: 1})
 
         def ask(file: SmallFile, to: Answers[Any]) -> None:
@@ -347,8 +363,10 @@ class Batch:
         return await self._each(files, ask, NEVER_SYNCED) if self.afr.ensure_durability else files
 
     def _take_back(self, file: SmallFile, to: Answers[Any]) -> None:
-        """Subtract the marks that were read. They are about the sinks alone, and these are healed. A new copy says from
-        now on which ones are to hold no bytes."""
+        """Subtract the counters that were read, which concern only the sinks that are now healed.
+
+        The same xattrop records the file's arbiters on a new copy.
+        """
         keys = self.afr.copies.keys
         for child, copy in sorted(file.healing.copies.items()):
             marks = {**copy.record.marks(keys), keys.incomplete: copy.record.incomplete}
@@ -360,8 +378,7 @@ class Batch:
     # --- locks -------------------------------------------------------------------------------------------------------
 
     async def _locked(self, files: Sequence[SmallFile], domain: str) -> list[SmallFile]:
-        """Lock the files against other healers or against changes. Nothing is waited for: a file that is busy is left
-        out."""
+        """Lock the files against other healers or against clients, without blocking. Busy files are skipped."""
         answers: Answers[Any] = Answers()
 
         def ask(file: SmallFile, to: Answers[Any]) -> None:
@@ -375,15 +392,17 @@ class Batch:
                 self.afr.tasks.start(self._unlock_once_granted(files, domain, answers))
 
     async def _unlock_once_granted(self, files: Sequence[SmallFile], domain: str, answers: Answers[Any]) -> None:
-        """The batch was cancelled while locks were on their way. A child may grant them after it got the unlocks."""
+        """Unlock after a cancellation with lock requests in flight, which a child may grant after the first unlocks."""
         await answers.all()
         for file in files:
             file.locked = {domain}
         await self.unlock(files)
 
     async def unlock(self, files: Iterable[SmallFile], domain: str = "") -> None:
-        """Give back the locks of one domain, or of both. All unlocks are sent before anything is awaited, so a
-        cancellation leaves no lock."""
+        """Release the locks of one domain, or of both.
+
+        All unlocks are sent before anything is awaited, so cancellation cannot leak a lock.
+        """
         answers: Answers[Any] = Answers()
         for file in files:
             for each in sorted(file.locked) if not domain else file.locked & {domain}:

@@ -1,6 +1,7 @@
-"""Which copies of a file are to hold no bytes: all copies must say the same.
+"""Agreement on the per-file arbiters: the replicas that are meant to hold none of a file's data.
 
-They may differ because a copy was away when this was changed, or because a program died while it changed it.
+Every copy must record the same set. They may disagree if a replica was offline when the set changed, or if a process
+died while changing it.
 """
 
 from __future__ import annotations
@@ -17,9 +18,11 @@ from .healing import Healing
 
 
 async def agree_on_stand_ins(healing: Healing) -> None:
-    """Called before the bytes of a file are healed, while its lock is held. What the good copies say is right; if there
-    are none, what stand-ins say that have missed nothing. If they differ, a change was cut off: then the copy is to
-    hold the bytes."""
+    """Make all copies agree on the arbiters. Call this under the file's lock, before its data is healed.
+
+    The sources decide; if there are none, the arbiters that have missed nothing do. If those disagree about a replica,
+    a change was interrupted, and that replica is to hold the data.
+    """
     if not any(copy.record.stand_ins for copy in healing.found.values()):
         return
     telling = healing.directed(Kind.DATA).sources or healing.stand_ins & unblamed(healing.found, (Kind.DATA,))
@@ -29,9 +32,11 @@ async def agree_on_stand_ins(healing: Healing) -> None:
 
 
 async def say_who_stands_in(healing: Healing, right: frozenset[int]) -> None:
-    """Let all copies say that exactly these are to hold no bytes. One that held none, and is to have them now, is
-    blamed for them: then the heal copies them. If a person has put bytes there meanwhile, these are kept beside. A copy
-    that is away hears of it when it is healed."""
+    """Record on all copies that exactly the replicas in `right` are arbiters.
+
+    A former arbiter is blamed for the data, so that the heal copies it. Anything written there out of band in the
+    meantime is saved as a conflict copy. An offline replica learns of the change when it is healed.
+    """
     keys, changed = healing.afr.copies.keys, False
     for witness, copy in sorted(healing.found.items()):
         said = copy.record.stand_ins
@@ -46,13 +51,16 @@ async def say_who_stands_in(healing: Healing, right: frozenset[int]) -> None:
             changed = True
     if changed:
         await healing.inspect()
-        healing.require_all()  # a program may have removed the file since
+        healing.require_all()  # a client may have removed the file meanwhile
         healing.afr.copies.ask_again(healing.gfid)
 
 
 async def said_of_stand_ins(healing: Healing, gfid: Gfid, holders: Collection[int]) -> Mapping[str, bytes]:
-    """The xattrs by which a new copy of a file says what all `holders` say. Without them, a client would write the
-    bytes to each copy until the file is healed, and they would stay there. `healing` is of its directory."""
+    """Return the xattrs that give a new copy of a file the arbiters on which all `holders` agree.
+
+    Without them, a client would write data to every replica until the file is healed, and it would stay there.
+    `healing` is that of the parent directory.
+    """
     keys = healing.afr.copies.keys
     if healing.afr.wanted_copies.everywhere:
         return {}
@@ -62,9 +70,11 @@ async def said_of_stand_ins(healing: Healing, gfid: Gfid, holders: Collection[in
 
 
 async def nobody_has_bytes(healing: Healing, gfid: Gfid) -> bool:
-    """Is this a file that only copies have which are to hold none of its bytes? Then a program has failed to make it,
-    or to remove it. `healing` is of its directory. False also if the bytes may be on a disk that is away, or was
-    replaced."""
+    """Return whether only arbiters have this file, which means that its creation or removal failed midway.
+
+    Return False if the data may be on a disk that is offline or was replaced. `healing` is that of the parent
+    directory.
+    """
     copies = healing.afr.copies
     if healing.away or copies.left_out or copies.unfilled or healing.afr.suspects.children:
         return False

@@ -1,7 +1,7 @@
-"""The order in which the objects of one heal have their turn.
+"""The heal queue, which orders the objects of one heal.
 
-Directories come first, because a copy may lack them and everything in them. Small files come last, many at once. An
-object that waits already does not wait twice.
+Directories come first, because a replica may lack them and everything in them. Small files come last, in batches. An
+object is not queued twice.
 """
 
 from __future__ import annotations
@@ -22,21 +22,23 @@ ASKED_AT_ONCE = 128
 
 @define(eq=False)
 class Turns:
-    """The objects that still wait for their turn."""
+    """The objects that are waiting to be healed."""
 
     _afr: ReplicaSet
     _run: Run
     waiting: dict[Gfid, None]
-    """Objects of which it is not known yet whether they are small files."""
+    """Objects that are not classified yet as small files or others."""
     alone: dict[Gfid, None] = field(init=False, factory=dict)
-    """Objects that are healed one by one."""
+    """Objects that are healed individually."""
     small: dict[Gfid, None] = field(init=False, factory=dict)
-    """Small files."""
+    """Small files, which are healed in batches."""
     _found: dict[Gfid, None] = field(init=False, factory=dict)
-    """As `waiting`, but found during this heal. They have their turn first: mostly they are in a directory that was
-    just healed."""
+    """Unclassified objects that were found during this heal.
+
+    They come before `waiting`, since most are in a directory that was just healed.
+    """
     overlap: bool = field(init=False)
-    """Small files are healed many at once, and other heals may overlap."""
+    """True if small files are healed in batches and other heals may overlap."""
     _call: Call = field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -54,20 +56,20 @@ class Turns:
         return len(self.alone) + len(self.small) + len(self.waiting) + len(self._found)
 
     def add(self, gfid: Gfid) -> None:
-        """Have an object healed, too, that was found during this heal."""
+        """Queue an object that was found during this heal."""
         if gfid in self.alone or gfid in self.small or gfid in self._found:
             return
         self.waiting.pop(gfid, None)
         (self._found if self.overlap else self.alone)[gfid] = None
 
     def forget(self, healed: Iterable[Gfid]) -> None:
-        """These files are healed together with their directory."""
+        """Dequeue files that are healed together with their directory."""
         for gfid in healed:
             for group in (self.small, self._found, self.waiting, self.alone):
                 group.pop(gfid, None)
 
     async def next(self) -> Gfid | None:
-        """The next object to be healed by itself. None: at most small files are left, and they are worth a batch."""
+        """Return the next object to heal individually, or None if at most a batch of small files is left."""
         while not self.alone and (self._found or self.waiting):
             await self._tell_apart(self._found or self.waiting)
         if not self.alone and len(self.small) == 1:
@@ -78,7 +80,7 @@ class Turns:
         return first
 
     async def _tell_apart(self, unknown: dict[Gfid, None]) -> None:
-        """Find out which of the next objects are small files. The first child that has an object tells."""
+        """Classify the next objects as small files or others, according to the first child that has each."""
         asked = list(islice(unknown, ASKED_AT_ONCE))
         for gfid in asked:
             del unknown[gfid]

@@ -1,12 +1,12 @@
-"""A file is healed to its end, or not at all, as far as possible.
+"""Shielded heals: as far as possible, a file is healed completely or not at all.
 
-While a copy is overwritten it is neither the old version nor the new one. If the heal ends there, and the good disk is
-lost, no disk has a whole version any more. Only a loss of power, a killed program or a lost disk may do that, and not a
-`volgraph ls` that begins to heal a file of 50 GB:
+While a copy is being overwritten it is neither the old version nor the new one. If the heal stops there and the good
+disk is lost, no disk has a complete version. Only a power loss, a killed process or a lost disk may cause that, not a
+`volgraph ls` that starts to heal a 50 GB file:
 
-- In the background, a program that may soon end overwrites no old version of a long file. `volgraph status` lists it.
-- A heal that is cancelled while it overwrites an old version goes on to the end of the file, if that takes a few
-  seconds.
+- In the background, a process that may exit soon does not overwrite an old version of a large file. `volgraph status`
+  lists the file.
+- A heal that is cancelled while overwriting an old version finishes the file, if that takes only a few seconds.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ R = TypeVar("R")
 log = logging.getLogger("volgraph.afr")
 
 LONG_BYTES = 16 << 20
-"""A slow USB stick takes some seconds for so much."""
+"""The threshold for a large file. A slow USB stick takes a few seconds to write this much."""
 STAYS_SECONDS = 30.0
-"""A program that has had the volume open for so long will probably stay."""
+"""A process that has had the volume open for this long will probably keep running."""
 END_SECONDS = 10.0
-"""So long a program may be kept from ending."""
+"""The longest that a heal may delay the exit of a process."""
 TOLD_SECONDS = 1.0
-"""A longer wait is told."""
+"""A longer delay is logged."""
 
 
 def require_time(healing: Healing, judged: Direction) -> None:
-    """NotNow: the program may soon end, and a long file has a whole old version that would be overwritten."""
+    """Raise NotNow if the process may exit soon and a complete old version of a large file would be overwritten."""
     if not healing.run.may_soon_end() or healing.size <= LONG_BYTES:
         return
     unclear = judged.split or healing.in_doubt(Kind.DATA, judged.sources)
@@ -49,7 +49,7 @@ def require_time(healing: Healing, judged: Direction) -> None:
 
 
 async def to_its_end(afr: ReplicaSet, heal: Coroutine[Any, Any, R], seconds_left: Callable[[], float]) -> R:
-    """Run a heal. If the caller is cancelled, go on to the end if that takes `END_SECONDS` at most."""
+    """Run a heal. If the caller is cancelled, finish it anyway if that takes at most `END_SECONDS`."""
     ended: ReplyFuture[R] = ReplyFuture()
     scope = anyio.CancelScope(shield=True)
 
@@ -63,7 +63,7 @@ async def to_its_end(afr: ReplicaSet, heal: Coroutine[Any, Any, R], seconds_left
     async with anyio.create_task_group() as group:
         group.start_soon(run)
         try:
-            with suppress(Exception):  # raised below, and not in a group
+            with suppress(Exception):  # raised below, outside an exception group
                 await ended
         except anyio.get_cancelled_exc_class():
             left = seconds_left()

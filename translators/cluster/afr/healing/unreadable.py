@@ -19,8 +19,10 @@ CANNOT_READ = frozenset((errno.EIO, *DAMAGED))
 
 
 async def unreadable_copies(healing: Healing, error: OSError) -> frozenset[int]:
-    """The copies whose disk cannot read the whole file, after the `error` of a comparison. That error is raised if no
-    disk is to blame for it, or all are."""
+    """Return the copies that cannot be read to the end, after a comparison failed with `error`.
+
+    That error is raised again if no copy is at fault, or all are.
+    """
     found = set[int]()
     for child, copy in sorted(healing.copies.items()) if error.errno in CANNOT_READ else ():
         try:
@@ -35,5 +37,8 @@ async def unreadable_copies(healing: Healing, error: OSError) -> frozenset[int]:
 
 
 def is_disk(healing: Healing, child: int) -> bool:
-    """A mirror below, or at a server, also answers EIO for a file in conflict. Its versions must not be overwritten."""
+    """Return whether a child is a local disk, so that EIO means a read error.
+
+    An inner or remote afr also returns EIO for a file in split-brain, whose versions must not be overwritten.
+    """
     return not any(node.remote or isinstance(node, ReplicaSet) for node in children_first(healing.afr.children[child]))

@@ -1,9 +1,8 @@
-"""The list of other versions of files that heals have kept, so that `status` tells a person of each one that waits, and
-needs no walk through the volume for it.
+"""The list of conflict copies, which lets `status` report each remaining one without walking the volume.
 
-The list stands on the root of each copy. A version is added before it gets its name, so no crash leaves one untold; and
-again by each heal that meets it, so a new disk gets the list, too. Any program may remove a version, and leaves the
-list as it is. So who reads the list looks which of the names are there now.
+The list is stored on the root of each replica. A conflict copy is added before it gets its name, so that no crash
+leaves one unlisted. Every heal that comes across it adds it again, so that a new disk gets the list too. Any client may
+remove a conflict copy without updating the list, so readers check which of the names still exist.
 """
 
 from __future__ import annotations
@@ -23,19 +22,19 @@ from ..replica_set import ReplicaSet
 
 GFID_BYTES = 16
 LIST_BYTES_MAX = 1024
-"""An extended attribute has little room."""
+"""The size limit of the list, since xattr space is limited."""
 EVERY = b""
-"""In place of a name: every version in the directory. Then the whole directory is looked through."""
+"""A wildcard name for all conflict copies in a directory, which then has to be listed in full."""
 
 Place: TypeAlias = tuple[Gfid, bytes]
-"""A directory, and the name of a version in it."""
+"""A directory, and the name of a conflict copy in it."""
 
 
 async def remember_versions(afr: ReplicaSet, directory: Gfid, names: Iterable[bytes]) -> None:
-    """Put versions on the list of each copy that is up."""
+    """Add conflict copies to the list on every online replica."""
     from volgraph.translators.features.shard.blocks import DIRECTORY as BLOCKS
 
-    if directory == BLOCKS:  # no person sees the names there
+    if directory == BLOCKS:  # users never see these entries
         return
     places = [(directory, name) for name in names]
     if not all(_has(each, places) for each in await _lists(afr)):
@@ -43,42 +42,45 @@ async def remember_versions(afr: ReplicaSet, directory: Gfid, names: Iterable[by
 
 
 async def forget_removed_versions(afr: ReplicaSet) -> None:
-    """Take those off the list that are gone. Only for the end of a heal: in the midst of it, some have no name yet."""
+    """Drop the conflict copies that no longer exist from the list.
+
+    Call this only at the end of a heal. During one, some do not have their name yet.
+    """
     known = await _places(afr)
     if len(await _still_there(afr, known)) < len(known):
-        with suppress(OSError):  # a copy has just gone: the next heal does it
+        with suppress(OSError):  # a replica has just gone offline; the next heal retries
             await _change(afr, forget=True)
 
 
 async def count_versions(afr: ReplicaSet) -> int:
-    """How many of the versions on the list are there now."""
+    """Return how many of the listed conflict copies still exist."""
     return sum([await _count(afr, place) for place in await _places(afr)])
 
 
 async def _change(afr: ReplicaSet, new: Iterable[Place] = (), forget: bool = False) -> None:
-    """Write a new list. Only one healer does so at a time, as another one could write an older list over it."""
+    """Rewrite the list, under a lock so that another healer cannot overwrite it with an older one."""
     call, lock = afr.copies.own_call(), InodeLock.for_metadata(ROOT_LOC)
     async with held(afr, sorted(afr.copies.up), call, lock, f"{afr.name}:versions", wait=True):
         known = await _places(afr)
         known = await _still_there(afr, known) if forget else known
         value = _packed(dict.fromkeys((*new, *known)))
         for child in afr.copies.children_up():
-            with suppress(OSError):  # a disk that is full: then only the others know it
+            with suppress(OSError):  # a full disk misses the update
                 await child.setxattr(call, ROOT_LOC, {afr.copies.keys.versions: value})
 
 
 async def _places(afr: ReplicaSet) -> list[Place]:
-    """Those that any copy has on its list: a copy that was away may have missed some."""
+    """Return the union of all lists, since a replica that was offline may have missed additions."""
     found = dict.fromkeys(place for each in await _lists(afr) for place in each)
     return [place for place in found if place[1] == EVERY or (place[0], EVERY) not in found]
 
 
 async def _lists(afr: ReplicaSet) -> list[list[Place]]:
-    """The list of each copy that is up."""
+    """Return the list of each online replica."""
     found, key = [], afr.copies.keys.versions
     for child in afr.copies.children_up():
         raw = b""
-        with suppress(OSError):  # it has none
+        with suppress(OSError):  # the xattr is not set
             raw = bytes((await child.getxattr(afr.copies.own_call(), ROOT_LOC, key)).values[key])
         found.append(_unpacked(raw))
     return found
@@ -93,7 +95,7 @@ async def _still_there(afr: ReplicaSet, places: Iterable[Place]) -> list[Place]:
 
 
 async def _count(afr: ReplicaSet, place: Place) -> int:
-    """As the first copy tells that has the name, or the directory."""
+    """Count the conflict copies at `place`, on the first replica that has the name or the directory."""
     for child in afr.copies.children_up():
         with suppress(OSError):
             return await _count_on(afr, child, place)
@@ -108,12 +110,15 @@ async def _count_on(afr: ReplicaSet, child: Translator, place: Place) -> int:
     return 1
 
 
-# --- on the disk: the gfid of a directory, the length of the name, the name ------------------------------------------
+# --- on-disk format of an item: directory gfid, name length, name ----------------------------------------------------
 
 
 def _packed(places: Iterable[Place]) -> bytes:
-    """The newest come first. If they do not fit, the directory with most names stands for these; then the oldest are
-    left out."""
+    """Encode the list, newest first.
+
+    While it is too long, the directory with the most names is collapsed to `EVERY`. After that, the oldest items are
+    dropped.
+    """
     left = list(places)
     while len(raw := b"".join(directory + bytes([len(name)]) + name for directory, name in left)) > LIST_BYTES_MAX:
         names = Counter(directory for directory, name in left if name != EVERY)
@@ -126,7 +131,7 @@ def _packed(places: Iterable[Place]) -> bytes:
 
 
 def _unpacked(raw: bytes) -> list[Place]:
-    """What is cut off, or of another form, is left out."""
+    """Decode the list, ignoring truncated or malformed data."""
     found, at = list[Place](), 0
     while at + GFID_BYTES < len(raw):
         name = at + GFID_BYTES + 1

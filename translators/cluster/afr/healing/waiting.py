@@ -1,4 +1,4 @@
-"""Counts what waits for a heal, and lists nothing. So `status` answers at once, even if a million objects wait."""
+"""Heal backlog statistics. Objects are counted, not listed, so `status` is fast even with a million pending."""
 
 from __future__ import annotations
 
@@ -25,20 +25,25 @@ from .missing_by_damage import damaged_names
 
 ASKED_AT_ONCE = 128
 LOCKED_MAX = 32
-"""So many objects on servers are locked for a moment, to see whether their marks are those of a dead client."""
+"""Maximum number of objects on servers that are locked briefly to check for dirty flags of dead clients."""
 BLOCK_BYTES = 512
-"""What stat(2) counts as a block."""
+"""The unit of `st_blocks`."""
 LOOKED_AT_MAX = 2000
-"""Of more objects than that, these are looked at, and the numbers of all are estimated. Gfids are drawn by chance, so
-any part of them is like the whole."""
+"""The sample size from which larger totals are estimated. Gfids are random, so any subset is representative."""
 
 
 @frozen
 class Waiting:
-    """What one afr has to heal. `pending`: all of it. `conflicts`: how many of these wait for a person. `unfinished`:
-    how many were being changed when a program was killed, so that no copy is blamed. `missed`: how many each copy has
-    missed, by its name. `lacks`: how many bytes of files. `removes`: how many names a heal will remove there, as far as
-    that is found quickly. `damaged`: the paths that the disk of a copy cannot read."""
+    """The heal backlog of one afr.
+
+    - `pending`: the total number of objects.
+    - `conflicts`: how many of them need the operator's decision.
+    - `unfinished`: how many were being changed when a process was killed, so that no replica is blamed.
+    - `missed`: by replica name, how many objects it has missed.
+    - `lacks`: by replica name, how many bytes of file data it lacks.
+    - `removes`: by replica name, how many entries a heal will remove, as far as that is cheap to find.
+    - `damaged`: by replica name, the paths that its file system cannot read.
+    """
 
     pending: int = 0
     conflicts: int = 0
@@ -50,18 +55,20 @@ class Waiting:
 
 
 def is_local(afr: ReplicaSet) -> bool:
-    """Over a server, a mark that blames nobody may be that of another client, which is at work."""
+    """Return whether no replica is remote. On a server, a dirty flag may belong to another, live client."""
     return not any(node.remote for node in children_first(afr))
 
 
 async def marked_copies(
     afr: ReplicaSet, gfids: Sequence[Gfid], on: Collection[int] | None = None
 ) -> AsyncGenerator[tuple[Gfid, Mapping[int, Copy]], None]:
-    """The copies of those of the objects that bear marks. Many are asked for at once. `on`: the children that are
-    asked, if not those that are up."""
+    """Yield each of the `gfids` that has changelog counters, with its copies. Lookups are batched.
+
+    `on` selects the children to ask; the default is those online.
+    """
     waiting = iter(gfids)
     while some := list(islice(waiting, ASKED_AT_ONCE)):
-        await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+        await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
         asked = afr.copies.up if on is None else on
         children, answers = [afr.children[child] for child in sorted(asked)], Answers[LookedUp]()
         asking = afr.copies.own_call().with_xdata(dict(afr.copies.keys.asked))
@@ -76,8 +83,11 @@ async def marked_copies(
 
 
 def is_conflict(afr: ReplicaSet, copies: Mapping[int, Copy]) -> bool:
-    """Is every copy blamed? Names that differ are joined, so marks about names are never a conflict. A file of which
-    only a part is here waits for the other copies."""
+    """Return whether every copy is blamed for data or for metadata.
+
+    Differing entries are merged, so entry counters never make a split-brain. A file of which only a part is available
+    waits for the other replicas.
+    """
     partial = stand_ins(copies) or any(any(copy.record.incomplete) for copy in copies.values())
     if partial and len(copies) < len(afr.copies.keys.pending):
         return False
@@ -86,8 +96,10 @@ def is_conflict(afr: ReplicaSet, copies: Mapping[int, Copy]) -> bool:
 
 
 async def _has_name_in_conflict(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy], blamed: set[int]) -> bool:
-    """Do the copies of a directory have different objects at a name that the volume has not changed? No heal decides
-    that."""
+    """Return whether the copies of a directory have different objects at a name that the volume has not changed.
+
+    No heal resolves that by itself.
+    """
     if not copies.keys() <= blamed or not next(iter(copies.values())).iatt.is_dir:
         return False
     call = afr.copies.own_call()
@@ -101,8 +113,10 @@ async def _has_name_in_conflict(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int
 
 
 async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping[Gfid, Collection[int]]) -> Waiting:
-    """`candidates`: the objects that may bear marks. `unmarked`: by directory, copies that lack something in it, though
-    it may bear none."""
+    """Compute the backlog from the `candidates`, the objects that may have changelog counters.
+
+    `unmarked` gives, by directory, the replicas that lack something in it although it may have no counters.
+    """
     looked_at = sorted(candidates)[:LOOKED_AT_MAX]
     marked, conflicts, unfinished, missed, lacks = 0, 0, list[Gfid](), Counter[str](), Counter[str]()
     directories, unmarked = list[Gfid](), {gfid: unmarked[gfid] for gfid in unmarked if gfid in candidates}
@@ -125,8 +139,8 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
             if len(to_lock) < LOCKED_MAX:
                 to_lock[gfid] = copies.values()
     left = 0
-    if is_local(afr):  # else another client may be changing it
-        # Looked at again: a change that was under way at the first look, and ended since, has left no mark.
+    if is_local(afr):  # otherwise another client may be changing it
+        # Check again: a change that was in progress the first time and has since ended leaves no dirty flag.
         async for gfid, copies in marked_copies(afr, unfinished):
             left += not lacking(copies) and not afr.transactions.is_open(gfid)
         marked += left - len(unfinished)
@@ -152,7 +166,7 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
 
 
 def _lacking(copies: Mapping[int, Copy], child: int, blamed: Collection[int]) -> int:
-    """The room that a heal of this copy takes, in bytes."""
+    """Return the disk space, in bytes, that healing this copy will take."""
     if child in stand_ins(copies):
         return 0
     right = max(

@@ -1,4 +1,4 @@
-"""Finding a name of an object on one child. An object does not know its names, so the tree is searched."""
+"""Gfid-to-path search on one child. An object does not record its names, so the tree has to be walked."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ from ..reads.listing import list_directory
 from ..replica_set import ReplicaSet
 
 SOON_NAMES = 100_000
-"""So many names of a child are read for `find_soon`, in one heal. That takes a few seconds."""
+"""The number of names that `find_soon` reads per child and heal. That takes a few seconds."""
 
 
 @define(eq=False)
 class Walk:
-    """A walk through the tree of a child, the upper directories first. It goes only as far as is needed."""
+    """A breadth-first walk of a child's tree that advances only as far as needed."""
 
     child: Translator
     places: dict[Gfid, Loc] = field(init=False, factory=dict)
     _directories: deque[Gfid] = field(init=False, factory=lambda: deque([ROOT_GFID]))
     _turn: anyio.Lock = field(init=False, factory=lambda: anyio.Lock(fast_acquire=True))
-    """Heals that overlap share the walk."""
+    """Overlapping heals share the walk."""
 
     async def to(self, call: Call, gfid: Gfid, names_max: float = math.inf) -> Loc | None:
-        """Go on until the object is found, or so many names are known."""
+        """Continue until the object is found or `names_max` objects are known. Return its location or None."""
         async with self._turn:
             while gfid not in self.places and self._directories and len(self.places) < names_max:
-                await anyio.lowlevel.checkpoint()  # else other tasks would not run while bricks answer at once
+                await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
                 await self._read(call, self._directories[0])
                 self._directories.popleft()
         return self.places.get(gfid)
@@ -45,7 +45,7 @@ class Walk:
         try:
             listed = await list_directory(self.child, call, parent)
         except OSError as error:
-            if error.errno not in ABSENT:  # it was removed since the walk has passed its name
+            if error.errno not in ABSENT:  # ABSENT: removed since the walk saw its name
                 raise
             return
         for name, iatt in listed:
@@ -57,13 +57,15 @@ class Walk:
 
 @define(eq=False)
 class Whereabouts:
-    """The tree of a child is walked once for a whole heal. It is walked again if an object is not at the name that was
-    found."""
+    """Finds the locations of objects, with one walk per child for a whole heal.
+
+    The walk is restarted if an object is no longer at the name that was found.
+    """
 
     _walks: dict[Translator, Walk] = field(factory=dict)
 
     async def find(self, child: Translator, call: Call, gfid: Gfid) -> Loc:
-        """A place where the object stands. ENOENT: the child has no name for it."""
+        """Return a current location of the object. Raises ENOENT if the child has no name for it."""
         for fresh in (False, True):
             if fresh or child not in self._walks:
                 self._walks[child] = Walk(child)
@@ -73,7 +75,7 @@ class Whereabouts:
         raise fail(errno.ENOENT, f"{child.name} has no name for {gfid.text}")
 
     async def find_soon(self, child: Translator, call: Call, gfid: Gfid) -> Loc | None:
-        """A place where the object stood during this heal. None: it is not among the first `SOON_NAMES`."""
+        """Return a location that the object had during this heal, or None if not among the first `SOON_NAMES`."""
         if child not in self._walks:
             self._walks[child] = Walk(child)
         return await self._walks[child].to(call, gfid, SOON_NAMES)
@@ -87,7 +89,7 @@ async def stands(child: Translator, call: Call, place: Loc, gfid: Gfid) -> bool:
 
 
 async def path_of_directory(afr: ReplicaSet, directory: Gfid) -> bytes:
-    """Where a directory is. Empty if no copy tells."""
+    """Return the path of a directory, or `b""` if no replica reports it."""
     for child in afr.copies.children_up():
         with suppress(OSError):
             values: Mapping[str, bytes] = (await child.getxattr(afr.copies.own_call(), Loc(directory), PATH_KEY)).values

@@ -1,1 +1,1 @@
-"""How objects are read and names are found: from copies that missed nothing."""
+"""The read path: lookups, listings and reads, served from replicas that have missed nothing."""

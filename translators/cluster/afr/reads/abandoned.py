@@ -1,4 +1,4 @@
-"""Telling the mark that a dead client has left on an object from that of a client at work: the latter has a lock."""
+"""Detection of dirty flags left by dead clients. A live client holds a lock while its flag is set."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from .inspecting import copies_of, look
 
 
 async def is_abandoned(afr: ReplicaSet, gfid: Gfid, kind: Kind = Kind.ENTRY) -> bool:
-    """Does the object bear the mark of such a change, which no client is making? This waits for no lock."""
+    """Return whether the object is dirty for this kind of change although no client is making one.
+
+    This does not block on the lock.
+    """
     call, loc = afr.copies.own_call(), Loc(gfid)
     with suppress(OSError):
         async with held(afr, sorted(afr.copies.up), call, _lock_for(kind, loc), afr.name, wait=False):
@@ -26,7 +29,7 @@ async def is_abandoned(afr: ReplicaSet, gfid: Gfid, kind: Kind = Kind.ENTRY) -> 
 
 
 async def has_abandoned_change(afr: ReplicaSet, gfid: Gfid, copies: Collection[Copy]) -> bool:
-    """The same for any of the changes whose marks these copies of it have shown."""
+    """Return whether `is_abandoned` holds for any kind of change for which these copies were dirty."""
     kinds = {kind for copy in copies for kind in contents_of(copy.iatt) if copy.record.dirty[kind]}
     return any([await is_abandoned(afr, gfid, kind) for kind in sorted(kinds)])
 
@@ -38,7 +41,7 @@ def _lock_for(kind: Kind, loc: Loc) -> Lock:
 
 
 def may_differ_on_absent_server(afr: ReplicaSet, directory: Gfid) -> bool:
-    """At the last look the directory bore a mark, and a server that is away was not blamed for it."""
+    """Return whether the directory was dirty when last inspected, and a server now offline was not blamed for it."""
     if not afr.servers or len(afr.copies.up) == len(afr.children):
         return False
     state = afr.copies.inodes.known(directory)

@@ -1,4 +1,4 @@
-"""Looking a whole path up, with one question to each copy."""
+"""Path-checked lookup: resolving a whole path with one call to each replica."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from .lookup import lookup
 async def lookup_along(afr: ReplicaSet, call: Call, way: Way) -> LookedUp:
     """See `Translator.lookup_along`.
 
-    One directory after the other, only the good copies of each would decide what stands in it. So all copies that are
-    up must be good for each directory on the way, as far as this client knows, and all must say that the way leads
-    there. Otherwise a copy that has missed a move would lead to the old place.
+    In a component-by-component lookup, only the good copies of each directory decide its entries. So every online
+    replica must be known to be good for every ancestor, and all must confirm the ancestor chain. Otherwise a replica
+    that has missed a move would lead to the old location.
     """
     known_readable, up = afr.copies.known_readable, afr.copies.up
     for place in way:

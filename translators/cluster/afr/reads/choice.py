@@ -1,4 +1,4 @@
-"""Which of several good copies is read."""
+"""Read replica selection: which of several good copies serves a read."""
 
 from __future__ import annotations
 
@@ -18,30 +18,33 @@ class HashMode(IntEnum):
 
     FIRST = 0
     BY_GFID = 1
-    """The same copy for all clients, so that a file is in the cache of one brick only."""
+    """All clients read the same replica, so a file is cached on only one brick."""
     BY_GFID_AND_CLIENT = 2
     FEWEST_READS = 3
 
 
 def used_by_others(children: Sequence[Translator]) -> frozenset[int]:
-    """The children of an afr on which programs change files past it."""
+    """Return the shared children: those whose files other clients change without going through this afr."""
     return frozenset(n for n, top in enumerate(children) if any(node.has_other_users for node in children_first(top)))
 
 
 @define(eq=False)
 class ReadChoice:
-    """Chooses among good copies. If the child `preferred` has one, it is read: the option `read-subvolume` names this
-    child, or it has other users. Else `mode` chooses among the children in `near`, which need no network, or among all
-    if none of those has a good copy. An arbiter is never near: its listings would lack the sizes of the files."""
+    """Chooses among good copies.
+
+    The child `preferred` is read if its copy is good. It is the one named by the option `read-subvolume`, or else a
+    shared child. Otherwise `mode` chooses among the local children in `near`, or among all if none of those has a good
+    copy. An arbiter is never in `near`, since its listings would lack the file sizes.
+    """
 
     preferred: int | None
     near: frozenset[int]
     mode: HashMode
     children: int
     shared: frozenset[int] = frozenset()
-    """The children that are `used_by_others`."""
+    """The children that are shared with other clients (see `used_by_others`)."""
     under_way: list[int] = field(init=False)
-    """For each child, how many reads it has not answered yet."""
+    """The number of outstanding reads on each child."""
     _hashed: bool = field(init=False)
     _salt: int = field(init=False, default=0)
 
@@ -50,15 +53,15 @@ class ReadChoice:
         self._hashed = self.mode in (HashMode.BY_GFID, HashMode.BY_GFID_AND_CLIENT)
 
     def know_client(self, number: int) -> None:
-        """Set the number that tells this client from others, for BY_GFID_AND_CLIENT."""
+        """Set the number that distinguishes this client from others, for `BY_GFID_AND_CLIENT`."""
         if self.mode is HashMode.BY_GFID_AND_CLIENT:
             self._salt = number
 
     @classmethod
     def asked_of(cls, afr: AfrSettings) -> ReadChoice:
-        """The choice that the options of an afr ask for. A child is near if nothing below it is in another process."""
+        """Build the choice from an afr's options. A child is near if nothing below it is in another process."""
         names = [child.name for child in afr.children]
-        shared = used_by_others(afr.children)  # the other copies may lack what was written there
+        shared = used_by_others(afr.children)  # the other replicas may lack what was written there
         preferred = names.index(afr.read_subvolume) if afr.read_subvolume in names else min(shared, default=None)
         far = {n for n, child in enumerate(afr.children) if any(node.remote for node in children_first(child))}
         near = frozenset(range(len(names))) - far if afr.choose_local and far else frozenset[int]()
@@ -68,7 +71,7 @@ class ReadChoice:
         return cls(preferred, near, HashMode(afr.read_hash_mode), len(names), shared)
 
     def of(self, copies: Collection[int], gfid: Gfid = NULL_GFID) -> int:
-        """The child to read from."""
+        """Return the child to read from."""
         if len(copies) == 1:
             return next(iter(copies))
         if self.preferred in copies:

@@ -1,10 +1,10 @@
-"""Two versions at one name, of which the volume has made each while the other copy was away.
+"""Competing versions: two objects at one name, each written by the volume while the other replica was offline.
 
-A program has replaced a file or a directory on one copy. On the other copy a program has changed it, or replaced it,
-too. Nothing tells which came last, so either may be the old version: it is a conflict, like a file that was written on
-both. That cannot happen if any two quorums share a child.
+A client replaced a file or directory on one replica, while on the other a client changed or also replaced it. Nothing
+shows which came last, so either may be the old version. This is a split-brain, like a file that was written on both. It
+cannot happen if any two quorums overlap.
 
-Below a unify it is no conflict: the namespace has seen both changes, and says which object has the name.
+Below a unify it is not a split-brain: the namespace has seen both changes and determines which object has the name.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ from .listing import inside
 
 
 async def competing(afr: ReplicaSet, directory: Gfid, name: bytes, holding: Mapping[int, Iatt]) -> frozenset[int]:
-    """The copies that have missed a change of this name, and hold such a version. `holding`: what each has there."""
+    """Return the replicas that missed a change of this name and hold a competing version.
+
+    `holding` is the object that each replica has at the name.
+    """
     if afr.copies.quorum.overlaps or len({iatt.gfid for iatt in holding.values()}) < 2 or afr.below_a_unify:
         return frozenset()
     missed, found = await missed_at(afr, afr.copies.own_call(), directory, name), set[int]()
@@ -37,15 +40,19 @@ async def competing(afr: ReplicaSet, directory: Gfid, name: bytes, holding: Mapp
 
 
 def are_successors(missed: Mapping[int, Stood], child: int, others: Collection[int]) -> bool:
-    """Have this copy and one of the others each missed that the same directory was taken from a name? `missed`: the
-    record of that name."""
+    """Return whether this replica and one of the `others` each missed the removal of the same directory from a name.
+
+    `missed` holds the journal entries for that name.
+    """
     gone = missed.get(child, UNKNOWN)
     return gone.is_directory and any(missed.get(other, UNKNOWN).gfid == gone.gfid for other in others)
 
 
 async def lives_on(afr: ReplicaSet, gfid: Gfid, children: Collection[int]) -> bool:
-    """True if one of these children has the object at another name. Then it was moved there, and may have changed since
-    on every copy."""
+    """Return whether one of these children has the object under another name.
+
+    It was then moved there, and may since have changed on every replica.
+    """
     answers = wind(
         [afr.children[child] for child in sorted(children)], Translator.lookup, afr.copies.own_call(), Loc(gfid)
     )
@@ -53,10 +60,12 @@ async def lives_on(afr: ReplicaSet, gfid: Gfid, children: Collection[int]) -> bo
 
 
 async def _was_changed(afr: ReplicaSet, child: int, top: Iatt, others: Collection[int]) -> bool:
-    """Has the volume changed this object, or one below it, on this copy while all `others` were away? What these have
-    at another place does not count: its changes follow it there.
+    """Return whether the volume changed `top`, or anything below it, on this replica while all `others` were offline.
 
-    The index of the copy is asked first. One that was only away lists nothing, and then no tree is read."""
+    Objects that the others have elsewhere do not count, since their changes follow them there.
+
+    The replica's index is read first. It is empty on a replica that was merely offline, so no tree is read then.
+    """
     node, call = afr.children[child], afr.copies.own_call()
     marked = {top.gfid} if top.is_file else await index_of(node, call, [MISSED]) or set()
     changed = {gfid for gfid in sorted(marked) if await _blames_all(afr, child, gfid, others)}
@@ -71,7 +80,7 @@ async def _was_changed(afr: ReplicaSet, child: int, top: Iatt, others: Collectio
 
 
 async def _blames_all(afr: ReplicaSet, child: int, gfid: Gfid, others: Collection[int]) -> bool:
-    """Does this copy of an object say that all `others` lack some of its bytes, or of its names?"""
+    """Return whether this copy blames all `others` for data or, if it is a directory, for entries."""
     keys = afr.copies.keys
     try:
         reply = await afr.children[child].lookup(afr.copies.own_call().with_xdata(keys.asked), Loc(gfid))

@@ -1,6 +1,6 @@
-"""afr reads no older copy in the place of a newer one that is damaged, or on a disk of a unify that is away.
+"""Protection against stale reads when the newest copy is damaged, or is on an offline disk of a unify.
 
-The marks of a damaged copy cannot be read. But the heal index of its brick still tells whether it blames any copy.
+The counters of a damaged copy cannot be read, but its brick's heal index still shows whether it blames any replica.
 """
 
 from __future__ import annotations
@@ -18,8 +18,11 @@ from ..verdict import Copy
 
 
 async def may_be_newer(afr: ReplicaSet, gfid: Gfid, damaged: Collection[int], others: Mapping[int, Copy]) -> list[int]:
-    """The damaged copies that may have changes which all `others` lack. That cannot be if the others are a majority, as
-    each change has reached one of them. Nor is a copy newer that the others blame."""
+    """Return the damaged copies that may have changes which all `others` lack.
+
+    There are none if the others are a majority, since every change reached one of them. A copy that the others blame is
+    not newer either.
+    """
     quorum = afr.copies.quorum
     if quorum.overlaps and quorum.met(others):
         return []
@@ -30,8 +33,10 @@ async def may_be_newer(afr: ReplicaSet, gfid: Gfid, damaged: Collection[int], ot
 async def refuse_older(
     afr: ReplicaSet, gfid: Gfid, outcomes: Mapping[int, Outcome[LookedUp]], copies: Mapping[int, Copy]
 ) -> None:
-    """EUCLEAN: the `copies` that can be read may be old, as the newest one is damaged. ENOTCONN: it is out of
-    reach."""
+    """Raise an error if the readable `copies` may be stale.
+
+    The error is EUCLEAN if the newest copy is damaged, and ENOTCONN if it is unreachable.
+    """
     for child, outcome in outcomes.items():
         if isinstance(error := outcome.error, OutOfReach) and _is_newest(afr, error.remembered, copies):
             why = f"its newest version is on {afr.copies.name_of(child)} alone ({error.filename})"

@@ -1,4 +1,7 @@
-"""What stands at several paths, if every copy says the same and none bears a mark. Other clients may use the copies."""
+"""Batched stat by path, for replicas that other clients may also use.
+
+A path is answered only if all replicas agree and none has changelog counters.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ def takes_glances(afr: ReplicaSet) -> bool:
 
 
 def is_plain(afr: ReplicaSet) -> bool:
-    """Does every copy take part, while a lookup would have nothing to consider but their answers?"""
+    """Return whether all replicas are online and a lookup would depend on nothing but their replies."""
     if len(afr.copies.up) < len(afr.children) or afr.suspects.children or afr.copies.keys.arbiters:
         return False
     if afr.strict_reads or afr.laggard_timeout or afr.choice.shared or not afr.wanted_copies.everywhere:
@@ -26,9 +29,9 @@ def is_plain(afr: ReplicaSet) -> bool:
 
 
 async def glances(afr: ReplicaSet, call: Call, paths: Paths) -> Seen:
-    """See `Translator.glances`. As with a lookup, all copies of an object that is told are known to be good then.
+    """See `Translator.glances`. As after a lookup, all copies of a returned object are then known to be good.
 
-    The marks of the directories do not matter. Whichever copy is good there, it has said the same as the others.
+    The counters of the ancestors do not matter: whichever replica is good there gave the same reply as the others.
     """
     if not is_plain(afr):
         return [None] * len(paths)
@@ -48,7 +51,7 @@ async def glances(afr: ReplicaSet, call: Call, paths: Paths) -> Seen:
 
 
 def _agreed(afr: ReplicaSet, everyone: frozenset[int], found: Sequence[Iatt | None]) -> Iatt | None:
-    """The answer of the copy that is read, if all have `found` the same."""
+    """Return the read replica's reply if all replicas have `found` the same, and None otherwise."""
     first = found[0]
     if first is None:
         return None

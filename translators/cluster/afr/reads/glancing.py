@@ -1,4 +1,4 @@
-"""What stands at a path, told at once: by copies that are all good and all say the same."""
+"""Synchronous stat by path, a fast path for objects whose copies are all good and agree."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from ..replica_set import ReplicaSet
 def glance(afr: ReplicaSet, call: Call, loc: Loc, path: bytes) -> Iatt | None:
     """See `Translator.glance`.
 
-    The afr knows the marks on the copies, because it alone changes them. What the copies hold it does not know, because
-    a person may have changed one. So each copy that is up is asked. They must all be good, and agree about the object,
-    its type and the size of a file. Otherwise a lookup finds out what has happened.
+    The afr knows the changelog counters, because it alone changes them. It does not know the state of the copies,
+    because one may have been changed out of band, so every online replica is asked. All must be good and agree on the
+    gfid, the type and, for a file, the size. Otherwise a lookup determines what has happened.
     """
     copies = afr.copies
     up = copies.up
@@ -37,7 +37,7 @@ def glance(afr: ReplicaSet, call: Call, loc: Loc, path: bytes) -> Iatt | None:
     if first is NO_OBJECT or first is None:
         return first
     readable = copies.known_readable(first.gfid)
-    if not readable:  # only stand-ins are here
+    if not readable:  # only arbiters are online
         return None
     if readable != up and not (copies.all_good(first.gfid) and _are_alike([found[child] for child in readable])):
         return None
@@ -56,8 +56,10 @@ def _same_object(one: Iatt, other: Iatt) -> bool:
 
 
 def _may_stand_in(copies: Copies, one: Iatt, other: Iatt) -> bool:
-    """Do these copies of a file differ in size because one is to hold no bytes? The marks say so; which one it is, is
-    looked at when all have told."""
+    """Return whether these copies may differ in size because the counters show that the file has arbiters.
+
+    Which replicas those are is checked once all have replied.
+    """
     return _same_object(one, other) and bool(copies.stand_ins(one.gfid))
 
 

@@ -18,18 +18,17 @@ from .listing import entries_of
 
 MISSED, UNDER_CHANGE = XATTROP_KEY, DIRTY_KEY
 INDICES = (MISSED, UNDER_CHANGE)
-"""The virtual directories in which a brick lists the objects that bear marks."""
+"""The virtual directories in which a brick lists the objects that have changelog counters."""
 INDEX_AT = {INDEX_GFID_OF_KEY[index]: index for index in INDICES}
-"""The same, by the gfid of the virtual directory."""
+"""The index keys, by the gfid of their virtual directory."""
 ENTRY_BYTES = 256
 """An upper bound for the size of one index entry in a reply."""
 
 
 async def index_of(node: Translator, call: Call, indices: Sequence[str] = INDICES) -> set[Gfid] | None:
-    """The objects that bear marks, as the bricks below `node` list them. None: one of them keeps no index that can be
-    seen from here.
+    """Return the objects in the indices of the bricks below `node`, or None if one has no accessible index.
 
-    Below a cluster only the children that are up are asked. What another one knows is healed when it is back.
+    Below a cluster, only online children are asked. What an offline one knows is healed when it returns.
     """
     if len(node.below) > 1:
         everything: set[Gfid] = set()
@@ -54,7 +53,7 @@ async def index_of(node: Translator, call: Call, indices: Sequence[str] = INDICE
 
 
 def _gfids_of(entries: Iterable[Entry]) -> set[Gfid]:
-    """The gfids among the names of an index. Its base file has a name that is no gfid."""
+    """Return the gfids among the entries of an index. The name of its base file is not a gfid."""
     found: set[Gfid] = set()
     for entry in entries:
         try:

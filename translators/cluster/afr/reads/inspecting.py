@@ -1,4 +1,4 @@
-"""Asking the copies of an object which of them are good."""
+"""Inspection: reading the changelog counters of an object to determine which copies are good."""
 
 from __future__ import annotations
 
@@ -19,16 +19,18 @@ from .damaged_copies import refuse_older
 from .removed_files import left_with_a_name
 
 ABSENT = (errno.ENOENT, errno.ESTALE)
-"""The errors of a child that has no such object."""
+"""The errors with which a child reports that it has no such object."""
 INSPECTIONS_MAX = 8
-"""How often the copies are asked again because something changed meanwhile."""
+"""Maximum number of attempts while concurrent changes keep invalidating the result."""
 
 
 async def look(
     afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None = None, way: Way = ()
 ) -> dict[int, Outcome[LookedUp]]:
-    """Look an object up on every child that is up, and ask for its changelog. The outcomes are by the index of the
-    child. With a `way` to the object, ESTALE also means that the way does not lead there on this child."""
+    """Look an object up on every online child, with its changelog counters. Return the outcomes by child index.
+
+    With the ancestor chain `way`, ESTALE may also mean that the chain does not lead to the object on that child.
+    """
     counters, children = afr.copies.keys.asked, afr.copies.children_up()
     asking = call.with_xdata({**asked, **counters} if asked else counters)
     if way:
@@ -44,7 +46,7 @@ async def look(
 
 
 def copies_of(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
-    """The copies that the children have found, with their changelogs."""
+    """Return the copies that the children found, with their changelog counters."""
     return {
         child: Copy(outcome.value.iatt, Record.read(keys, outcome.value.xdata))
         for child, outcome in outcomes.items()
@@ -53,20 +55,22 @@ def copies_of(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, C
 
 
 async def nothing_is_marked(afr: ReplicaSet) -> bool:
-    """Does no copy that is up blame another one for any object? False also if one cannot tell, such as a volume that is
-    spread over several bricks."""
+    """Return whether no online replica blames another for any object.
+
+    Return False if one cannot report that, such as a volume that is distributed over several bricks.
+    """
     asking = afr.copies.own_call().with_xdata({COUNT_KEY: COUNT_VALUE})
     outcomes = await afr.laggards.fan_out(Translator.lookup, asking, ROOT_LOC)
     return all(outcome.value is not None and (outcome.value.xdata or {}).get(COUNT_KEY) == 0 for outcome in outcomes)
 
 
 async def look_for_moves(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Outcome[LookedUp]]:
-    """Look an object up by its gfid alone, and ask for what is on record of its moves."""
+    """Look an object up by gfid, with its counters for missed moves."""
     return await look(afr, call, Loc(gfid), afr.copies.keys.asked_moves)
 
 
 def moved_copies(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
-    """The copies that the children have found, with what is on record of the object's moves."""
+    """Return the copies that the children found, with their counters for missed moves."""
     return {
         child: Copy(outcome.value.iatt, Record.of_moves(keys, outcome.value.xdata))
         for child, outcome in outcomes.items()
@@ -75,8 +79,11 @@ def moved_copies(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int
 
 
 def placing_copies(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
-    """Those of them that say where the object is. Of a file these are the ones that hold its bytes: elsewhere nobody
-    could read it. The others count only while one is away that may have the bytes."""
+    """Return the `moved_copies` that have a say in the object's location.
+
+    For a file these are the copies that hold its data, since it could not be read anywhere else. Arbiters count only
+    while a replica that may have the data is offline.
+    """
     found, without_bytes = moved_copies(keys, outcomes), stand_ins(copies_of(keys, outcomes))
     holding = {child: copy for child, copy in found.items() if child not in without_bytes}
     everyone_told = sum(each.ok or each.errno in ABSENT for each in outcomes.values()) == len(keys.pending)
@@ -84,11 +91,10 @@ def placing_copies(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[i
 
 
 async def readable_copies(afr: ReplicaSet, call: Call, gfid: Gfid, fresh: bool = False) -> frozenset[int]:
-    """The children that an object may be read from. They are asked again if a child came or went since the last time,
-    or if the caller wants a `fresh` answer.
+    """Return the children that an object may be read from.
 
-    ENOTCONN: too few children are up. EIO: there are copies, and none of them is known to be good. Other errors are
-    those of the children.
+    The cached result is used unless membership has changed or `fresh` is set. Raises ENOTCONN if too few children are
+    online, and EIO if there are copies but none is known to be good. Other errors are those of the children.
     """
     if not afr.copies.quorum.met(afr.copies.up):
         raise fail(errno.ENOTCONN, f"{afr.name}: too few children are up")
@@ -101,7 +107,7 @@ async def readable_copies(afr: ReplicaSet, call: Call, gfid: Gfid, fresh: bool =
 
 
 def only_a_part(afr: ReplicaSet, gfid: Gfid, incomplete: Collection[int]) -> OSError:
-    """The error for a file that is whole on no copy in reach. It names the disk that a person has to bring back."""
+    """Return the error for a file with no complete copy online. It names the replica to bring back."""
     copies = afr.copies
     away = [name for copy, name in enumerate(copies.names) if copy not in copies.up and copy not in incomplete]
     here = " and ".join(map(copies.name_of, sorted(incomplete)))
@@ -110,7 +116,7 @@ def only_a_part(afr: ReplicaSet, gfid: Gfid, incomplete: Collection[int]) -> OSE
 
 
 def refuse_without_bytes(afr: ReplicaSet, gfid: Gfid, stand_ins: Collection[int]) -> None:
-    """Raise ENOTCONN if a copy is away that may have all bytes of a file. The others hold none, or old ones."""
+    """Raise ENOTCONN if an offline replica may have the file's data. The others hold none, or stale data."""
     copies = afr.copies
     away = [name for copy, name in enumerate(copies.names) if copy not in copies.up and copy not in stand_ins]
     if away:
@@ -119,7 +125,7 @@ def refuse_without_bytes(afr: ReplicaSet, gfid: Gfid, stand_ins: Collection[int]
 
 
 def none_is_good(afr: ReplicaSet, gfid: Gfid) -> NoReturn:
-    """Raise the error of an object that has no good copy."""
+    """Raise the error for an object that has no good copy."""
     state = afr.copies.inodes.known(gfid)
     if state is not None and state.incomplete:
         raise only_a_part(afr, gfid, state.incomplete)
@@ -129,8 +135,10 @@ def none_is_good(afr: ReplicaSet, gfid: Gfid) -> NoReturn:
 
 
 async def inspect(afr: ReplicaSet, call: Call, gfid: Gfid) -> Inspection:
-    """Ask every child which copies it blames. Ask again if something changed meanwhile: the answers may not show how
-    the change ended."""
+    """Ask every child which replicas it blames.
+
+    Retry if something changed meanwhile, since the replies may not show how that change ended.
+    """
     for _ in range(INSPECTIONS_MAX):
         generation, moment = afr.copies.generation, afr.copies.moment
         outcomes = await look(afr, call, Loc(gfid))
@@ -150,7 +158,7 @@ async def inspect(afr: ReplicaSet, call: Call, gfid: Gfid) -> Inspection:
 
 
 def inspection_of(afr: ReplicaSet, gfid: Gfid, generation: int, moment: int, copies: Mapping[int, Copy]) -> Inspection:
-    """Judge the copies. `generation` and `moment` are those of `Copies` when the children were asked."""
+    """Evaluate the copies. `generation` and `moment` are the values in `Copies` when the children were asked."""
     alike = not conflict([copy.iatt for copy in copies.values()])
     good = afr.suspects.readable(copies) if alike else frozenset[int]()
     good = afr.laggards.readable(gfid, good)
@@ -161,9 +169,11 @@ def inspection_of(afr: ReplicaSet, gfid: Gfid, generation: int, moment: int, cop
 
 
 def require_quorum(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]]) -> None:
-    """Raise an error unless a quorum has told what it has. A child whose disk is sick may be the only one that blames
-    another copy."""
-    answers = (*ABSENT, errno.ENODATA)  # the last one: an object without a gfid
+    """Raise an error unless a quorum has reported what it has.
+
+    A child with a failing disk may be the only one that blames another replica.
+    """
+    answers = (*ABSENT, errno.ENODATA)  # ENODATA: an object without a gfid
     if not afr.copies.quorum.met(
         {child for child, outcome in outcomes.items() if outcome.ok or outcome.errno in answers}
     ):
@@ -171,12 +181,12 @@ def require_quorum(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]]) -> N
 
 
 async def readable_for(afr: ReplicaSet, call: Call, target: Loc | Fd, fresh: bool = False) -> frozenset[int]:
-    """The children that an object may be read from, also for a file that was unlinked while it was open.
+    """Return the children that an object may be read from, including a file that was unlinked while open.
 
-    The children cannot find such a file by its gfid. So what this client last knew of its copies counts, without those
-    that have missed a change since. The open fd keeps this knowledge from being forgotten.
+    The children cannot find such a file by gfid. So this client's cached state is used, less the copies that have since
+    missed a change. The open fd keeps that state in the cache.
 
-    ENOTCONN: the good copies are down. EIO: no copy is known to be good.
+    Raises ENOTCONN if the good replicas are offline, and EIO if no copy is known to be good.
     """
     gone: OSError | None = None
     try:

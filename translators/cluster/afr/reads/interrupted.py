@@ -1,7 +1,7 @@
-"""A server that went away during a change of names, and has missed later ones.
+"""Interrupted replicas: servers that went offline during an entry operation and have missed later ones.
 
-If the client died in that change, no record tells of it. The server may have made a rename that the others have not, or
-the other way round. So it may hold an object at a name that was never on record.
+If the client died during that operation, it is in no journal. The server may have executed a rename that the others did
+not, or vice versa, so it may hold an object at a name that was never journaled.
 """
 
 from __future__ import annotations
@@ -16,11 +16,13 @@ from ..verdict import Copy, taking_part
 
 
 def interrupted(afr: ReplicaSet, directory: Mapping[int, Copy], good: Collection[int]) -> frozenset[int]:
-    """The blamed copies of a directory that bear the mark of a change. None on local disks: there it is more likely
-    that a person has given the name."""
+    """Return the blamed copies of a directory that are dirty.
+
+    The result is empty for local disks, where an out-of-band rename is the more likely cause of such a name.
+    """
     return taking_part(directory).difference(good) if afr.servers else frozenset()
 
 
 def seems_replaced(iatt: Iatt, stood: Stood | None) -> bool:
-    """Did the other copies have another object at this name, when they first changed it without this copy?"""
+    """Return whether the others had a different object at this name when this replica first missed a change of it."""
     return stood is not None and all(each.gfid not in (NULL_GFID, iatt.gfid) for each in stood.each)

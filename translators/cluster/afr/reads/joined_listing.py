@@ -1,8 +1,8 @@
-"""What a directory lists: the names that a good copy has, and after them the names that only other copies have.
+"""Merged directory listings: the entries of one good replica, followed by those that only other replicas have.
 
-Other copies may have more names because a person has put files into one of them, or because two directories in use were
-made a mirror. These names are listed from the first moment. But a copy that missed changes may also have names that the
-volume has removed. Those are on record, and are not listed.
+Other replicas may have more entries because files were added to one out of band, or because two existing directories
+were combined into a mirror. Those entries are listed from the start. But a stale replica may also have entries that the
+volume has removed. Those are in the change journal, and are not listed.
 """
 
 from __future__ import annotations
@@ -29,41 +29,41 @@ from .missing_names import owe_names
 log = logging.getLogger("volgraph.afr")
 
 ENTRY_BYTES = 24
-"""What an entry takes of the size that the caller allows, besides its name."""
+"""How much of the caller's size limit an entry uses, excluding its name."""
 
 Ask = Callable[[Translator, int], Awaitable[Entries]]
-"""Asks a child for the names behind an offset."""
+"""Asks a child for the entries after an offset."""
 
 Compare = Callable[["JoinedListing", Sequence[Entry]], Awaitable[None]]
-"""Compares what the first copy has listed with the other copies."""
+"""Compares the first replica's entries with those of the other replicas."""
 
 
 @define(eq=False)
 class JoinedListing:
-    """One pass over the names of an open directory.
+    """One pass over the entries of an open directory.
 
-    The pass begins on one good copy and stays there, because each child has offsets of its own. The names that only
-    other copies have come last. Their offsets follow that of the first copy's last name. With `strict-reads` they are
-    left out.
+    The pass starts on one good replica and stays there, because offsets are specific to each child. Entries that only
+    other replicas have come last, with offsets that follow the first replica's last one. With `strict-reads` they are
+    omitted.
     """
 
     afr: ReplicaSet
     first: int
-    """The child on which the pass began."""
+    """The child on which the pass started."""
     learns: bool = True
-    """The last part had objects of which it was not known which copies are good. The next one may have more."""
+    """True if the last page had objects whose good copies were not known. The next may have more."""
     has_marks: bool = False
-    """A copy was blamed for something when it was last asked."""
+    """True if a replica was blamed for something when last asked."""
     _seen: set[bytes] | None = field(factory=set)
-    """The names that the first copy has listed. None if the pass began before this object was made."""
+    """The names that the first replica has listed. None if the pass started before this object was created."""
     _last_offset: int = 0
-    """The offset of the last name that the first copy has listed."""
+    """The offset of the last entry that the first replica has listed."""
     _others: list[Entry] | None = None
-    """The names that only other copies have. None until the first copy has listed all its names."""
+    """The entries that only other replicas have. None until the first replica has listed all of its own."""
     _asked: dict[int, ReplyFuture[list[Entry]]] = field(factory=dict)
-    """What other copies were asked for while the first one still lists its names."""
+    """The listings requested from other replicas while the first is still being listed."""
     _so_far: dict[int, list[Entry]] = field(factory=dict)
-    """What they have listed. A distributed volume of which a brick is away lists the other bricks, and then fails."""
+    """Their entries so far. A distributed volume with an offline brick lists the other bricks and then fails."""
 
     async def page(
         self,
@@ -75,7 +75,7 @@ class JoinedListing:
         compare: Compare | None,
         reply: Entries | None = None,
     ) -> Entries:
-        """The next names. `reply` is given if the first copy was asked already."""
+        """Return the next page. `reply` is given if the first replica has already been asked."""
         if offset and not self._last_offset:
             self._seen = None
         reply = reply or await self._next(fd, offset, ask)
@@ -100,8 +100,11 @@ class JoinedListing:
         return attrs.evolve(reply, end=False) if reply.entries else self.rest(size, offset)
 
     async def _hidden_from(self, call: Call, gfid: Gfid) -> tuple[bytes, ...]:
-        """How the names begin that this caller does not see. What is set aside on a good copy was put there by the
-        healer of an afr above (pid below zero), which has to find it again."""
+        """Return the name prefixes that are hidden from this caller.
+
+        An object parked on a good replica was put there by the healer of an afr above, whose internal calls must find
+        it again.
+        """
         if call.pid < 0:
             found = await inspect(self.afr, self.afr.copies.own_call(), gfid)
             if self.first in found.readable and not found.split:
@@ -119,8 +122,10 @@ class JoinedListing:
             return Entries([], end=True)
 
     async def _other_copy_has_the_rest(self, gfid: Gfid) -> bool:
-        """A distributed volume of which a brick is away lists what it has, and then fails. If another good copy lists
-        all, the rest of the names comes from there."""
+        """Return whether another good replica can supply the rest of the listing.
+
+        A distributed volume with an offline brick lists what it has and then fails.
+        """
         afr = self.afr
         if self.first not in afr.choice.shared & afr.copies.up or afr.strict_reads or self._seen is None:
             return False
@@ -132,11 +137,11 @@ class JoinedListing:
         return False
 
     def ended(self, offset: int) -> bool:
-        """True if the first copy has no names behind this offset."""
+        """Return whether the first replica has no entries after this offset."""
         return self._others is not None and offset >= self._last_offset
 
     def rest(self, size: int, offset: int) -> Entries:
-        """The names that only other copies have."""
+        """Return a page of the entries that only other replicas have."""
         assert self._others is not None
         found: list[Entry] = []
         for entry in self._others[max(offset - self._last_offset, 0) :]:
@@ -147,16 +152,16 @@ class JoinedListing:
         return Entries(found, end=True)
 
     def has_heard(self, child: int, entries: list[Entry]) -> None:
-        """Another copy has listed all its names: it need not be asked again."""
+        """Store the complete listing of another replica, so that it need not be asked again."""
         if self._tells_names(child):
             self._asked.setdefault(child, ReplyFuture()).resolve(entries)
 
     def _tells_names(self, child: int) -> bool:
-        """A suspect may have names that were removed long ago."""
+        """Return whether a replica's entries count. An unclean one may have entries that were removed long ago."""
         return child not in self.afr.suspects.children
 
     def ask_others(self, gfid: Gfid) -> None:
-        """Ask the other copies for their names, unless they were asked."""
+        """Request the listings of the other replicas, unless that has been done."""
         afr = self.afr
         for child in sorted(afr.copies.up - {self.first} - self._asked.keys()):
             if self._tells_names(child):
@@ -165,7 +170,7 @@ class JoinedListing:
                 self._asked[child] = afr.tasks.start(names)
 
     async def _names_of_others(self, call: Call, gfid: Gfid) -> list[Entry]:
-        """The names that only other copies have. Copies that lack names are put on record for the next heal."""
+        """Return the entries that only other replicas have. Replicas that lack entries are blamed for the next heal."""
         afr, internal = self.afr, self.afr.copies.own_call()
         self.ask_others(gfid)
         if self._seen is None:
@@ -176,10 +181,10 @@ class JoinedListing:
             try:
                 entries = {entry.name: entry for entry in await coming}
                 lacking = self._seen - entries.keys()
-            except OSError:  # its other names are listed next time, if it answers then
+            except OSError:  # its other entries are listed next time, if it replies then
                 listed = self._so_far[child] if child in afr.choice.shared & afr.copies.up else ()
                 entries, lacking = {entry.name: entry for entry in listed}, set()
-            if lacking and child in afr.copies.last_readable(gfid):  # a blamed copy is on record already
+            if lacking and child in afr.copies.last_readable(gfid):  # a blamed replica is already pending
                 differ[self.first] = min(lacking)
             for name, entry in entries.items():
                 if name not in self._seen and not name.startswith(HIDDEN):
@@ -197,8 +202,7 @@ class JoinedListing:
 
 
 async def _not_removed(afr: ReplicaSet, call: Call, gfid: Gfid, found: dict[bytes, tuple[int, Entry]]) -> list[bytes]:
-    """Those of the names that the volume has not removed. If no copy has anything on record of the directory, that is
-    all of them."""
+    """Return the names in `found` that the volume has not removed: all, if the directory has no entry counters."""
     internal = afr.copies.own_call()
     copies = copies_of(afr.copies.keys, await look(afr, internal, Loc(gfid)))
     if not any(copy.record.speaks_of(Kind.ENTRY) for copy in copies.values()):
@@ -213,8 +217,11 @@ async def _not_removed(afr: ReplicaSet, call: Call, gfid: Gfid, found: dict[byte
 
 
 async def _warn_if_used_apart(afr: ReplicaSet, gfid: Gfid) -> None:
-    """A directory is left out of a listing, as the volume has moved or removed it. If each copy has moved one of two
-    directories into the other, neither is listed anywhere until a heal has decided."""
+    """Warn once if a moved or removed directory is omitted from a listing whose replicas blame each other.
+
+    If each replica has moved one of two directories into the other, neither is listed anywhere until a heal has
+    decided.
+    """
     if not afr.copies.told_of_moves and (await inspect(afr, afr.copies.own_call(), gfid)).split:
         afr.copies.told_of_moves = True
         log.warning("%s: its copies were used apart: until `volgraph heal`, directories may be missing", afr.name)
@@ -224,5 +231,5 @@ async def _exists(afr: ReplicaSet, call: Call, loc: Loc) -> bool:
     try:
         await lookup(afr, call.with_xdata(None), loc)
     except OSError as error:
-        return error.errno not in ABSENT  # a name in conflict is listed, because a person has to decide about it
+        return error.errno not in ABSENT  # an entry in split-brain is listed, since the operator must resolve it
     return True

@@ -1,7 +1,8 @@
-"""A folder that a person has moved out of one disk.
+"""Detection of directories that were moved out of one brick out of band.
 
-The disk still finds the files in it by their gfids. So a write through the volume would change what the person has put
-away. Once the disk has the folder again, each of them counts as renamed by hand, and becomes a file of its own.
+The brick still finds the files in such a directory by gfid, so a write through the volume would modify files that the
+user has put away. Once the brick has the directory again, each of them counts as renamed out of band and becomes a
+separate file.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from .inspecting import inspect
 async def has_left_with_its_folder(
     afr: ReplicaSet, call: Call, loc: Loc, outcomes: Mapping[int, Outcome[LookedUp]]
 ) -> bool:
-    """Does a copy have the file of this name, but not its directory, though it has missed no change there?"""
+    """Return whether a replica has the file of this name but not its parent, although it missed no change there."""
     without = {child for child, outcome in outcomes.items() if outcome.errno == errno.ESTALE} - afr.copies.unfilled
     files = {each.value.iatt.gfid for each in outcomes.values() if each.value is not None and each.value.iatt.is_file}
     if not without or len(files) != 1:

@@ -1,5 +1,7 @@
-"""What a listing tells of the copies of its objects. One question to each child takes the place of a lookup for each
-name, which costs several times as much."""
+"""Inspection of copies from a directory listing.
+
+One `readdirp` per child replaces a lookup per entry, which costs several times as much.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +22,15 @@ from .joined_listing import JoinedListing
 async def compare_listed(
     listing: JoinedListing, call: Call, fd: Fd, size: int, offset: int, entries: Sequence[Entry]
 ) -> None:
-    """Compare a part of a listing with what the other copies list. An entry whose good copies are not alike loses its
-    attributes: a person has edited a copy, and a lookup finds out what that means. So does an object that a person
-    may have moved on another copy: a write to it could reach a file of another name.
+    """Compare one page of a listing with what the other replicas list.
 
-    So far this holds of local copies. Others are asked only about objects of which it is not known which copies are
-    good. It is known from now on, if every child that is up has the object at this name, and all are alike. `call`
-    asks for the changelogs, too, if there may be such objects.
+    An entry whose good copies differ loses its attributes: a copy was edited out of band, and a lookup determines what
+    that means. So does an object that may have been moved out of band on another replica, since a write to it could
+    reach a file of another name.
+
+    That applies to local replicas. Others are asked only about objects whose good copies are not known. These become
+    known if every online child has the object at this name and all copies agree. `call` also requests the changelog
+    counters if there may be such objects.
     """
     afr, first = listing.afr, listing.first
     copies = afr.copies
@@ -72,10 +76,13 @@ async def compare_listed(
 
 
 async def _doubt_moved(afr: ReplicaSet, child: Translator, parent: Gfid, entries: Sequence[Entry]) -> None:
-    """The child has not listed these objects; perhaps it does in another part. Two kinds lose their attributes:
+    """Check the entries that the child did not list, though it may in another page.
 
-    - directories that a good copy lacks here;
-    - files that a local copy has at another name only."""
+    Two kinds lose their attributes:
+
+    - directories that a good replica lacks here;
+    - files that a local replica has only under another name.
+    """
     is_good = afr.copies.index[child] in afr.copies.last_readable(parent)
     directories = [entry for entry in entries if entry.kind == DIRECTORY and is_good]
     files = [entry for entry in entries if entry.kind != DIRECTORY and afr.is_alone]

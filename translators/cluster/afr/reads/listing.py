@@ -1,4 +1,4 @@
-"""All names that one child has in a directory."""
+"""Complete listings of a directory on one child, and the name prefixes that healers reserve."""
 
 from __future__ import annotations
 
@@ -9,27 +9,31 @@ from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.whole_listing import entries_of as entries_of
 
 ASIDE = b".volgraph-healing-"
-"""Begins the name of an object that was in the way of a heal, and has not got its new place yet."""
+"""Name prefix of a parked object: one that was in the way of a heal and has not reached its new location."""
 COPYING = b".volgraph-copying-"
-"""Begins the name of a copy that a heal has not finished. If the healer is killed, the next one removes the copy."""
+"""Name prefix of a duplicate that a heal has not finished. If the healer is killed, the next one removes it."""
 GLUSTERFS_OWN = b".glusterfs-anonymous-inode-"
-"""Begins the name of the directory in which GlusterFS's healer keeps what it has yet to remove. Each brick has its own
-contents there: only that healer may change them."""
+"""Name prefix of the directory in which GlusterFS's healer keeps what it has yet to remove.
+
+Its contents differ on each brick, and only that healer may change them.
+"""
 HIDDEN = (ASIDE, COPYING, GLUSTERFS_OWN)
-"""Names that begin so are hidden from callers."""
+"""Names with these prefixes are hidden from callers."""
 
 
 async def list_directory(
     child: Translator, call: Call, gfid: Gfid, needs_all: bool = False
 ) -> list[tuple[bytes, Iatt]]:
-    """All names of a directory, with their attributes. Objects without a gfid are left out: a person has put them
-    there. So are damaged and unusable ones, unless the caller `needs_all`, as before the directory is removed: then the
-    error is raised."""
+    """Return the names and attributes of all entries of a directory.
+
+    Objects without a gfid, which were created out of band, are omitted. So are damaged and unusable ones, unless the
+    caller `needs_all`, as before removing the directory; their error is raised then.
+    """
     return [(name, iatt) for name, iatt in await list_all(child, call, gfid, needs_all) if iatt is not None]
 
 
 async def inside(child: Translator, call: Call, gfid: Gfid) -> list[Iatt]:
-    """The attributes of all objects that a child has in a directory. Empty if the child has no such directory."""
+    """Return the attributes of all objects in a directory on a child, or nothing if it has no such directory."""
     try:
         return [iatt for _, iatt in await list_directory(child, call, gfid)]
     except OSError as error:
@@ -41,9 +45,11 @@ async def inside(child: Translator, call: Call, gfid: Gfid) -> list[Iatt]:
 async def list_all(
     child: Translator, call: Call, gfid: Gfid, needs_all: bool = False
 ) -> list[tuple[bytes, Iatt | None]]:
-    """All names of a directory, with their attributes. These are None for an object that has no gfid yet, for one that
-    a program on the disk itself takes away meanwhile, and for a damaged or unusable one, unless the caller
-    `needs_all`."""
+    """Return the names and attributes of all entries of a directory.
+
+    The attributes are None for an object that has no gfid yet. Unless the caller `needs_all`, they are also None for
+    one that is removed out of band meanwhile, and for a damaged or unusable one.
+    """
     found = list[tuple[bytes, Iatt | None]]()
     for entry in await entries_of(child, call, gfid, attributes=True):
         iatt = entry.iatt
@@ -58,7 +64,7 @@ async def list_all(
 
 
 async def attributes_of(child: Translator, call: Call, loc: Loc) -> Iatt | None:
-    """None if the object has no gfid yet."""
+    """Return the attributes of an object, or None if it has no gfid yet."""
     try:
         return (await child.lookup(call, loc)).iatt
     except OSError as error:

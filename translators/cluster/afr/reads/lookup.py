@@ -1,4 +1,4 @@
-"""Finding an object by its name: the good copies of the directory decide what stands there."""
+"""Lookup by name, in which the good copies of the parent directory decide which object is there."""
 
 from __future__ import annotations
 
@@ -35,8 +35,11 @@ T = TypeVar("T", Loc, Fd)
 
 
 async def object_at(afr: ReplicaSet, call: Call, target: T) -> T:
-    """The object at a place that is given by its name alone. All children then get its gfid, so each acts on the same
-    object, even if they have different objects at this name."""
+    """Resolve a location that has only a name to a gfid.
+
+    All children are then sent that gfid, so they act on the same object even if they have different objects at the
+    name.
+    """
     if isinstance(target, Fd) or target.gfid != NULL_GFID:
         return target
     return Loc((await lookup(afr, call.with_xdata(None), target)).iatt.gfid)
@@ -45,26 +48,27 @@ async def object_at(afr: ReplicaSet, call: Call, target: T) -> T:
 async def lookup(
     afr: ReplicaSet, call: Call, loc: Loc, settled: bool = False, may_wait: bool = True, way: Way = ()
 ) -> LookedUp:
-    """Find an object. If the copies differ, these steps follow one another:
+    """Look an object up.
 
-    - If a person has moved the directory out of one disk, a heal makes it there again.
-    - An object without a gfid was put there by a person. It gets one.
-    - If good copies disagree about the name, another client may be changing it at this moment. They are asked again,
-      under the lock of the name if need be.
-    - If a client has died in a change of the name, a heal settles that change. That comes first if a server is away:
-      it may have the other half.
-    - If they still disagree, some votes may not count (see `votes`).
-    - A heal settles the name if a person has moved the object on one copy, if too few copies have it, or if the copies
-      have different objects there. If only a person can decide, it puts the conflict on record.
-    - If a person may have changed one copy of a file, a heal finds out which, and puts it on record.
+    If the replicas differ, these steps are taken in order:
 
-    `settled`: the heals are left out, because they were done already. For calls of the system itself (pid
-    below zero) they are never done.
+    - If the parent was moved out of one brick out of band, a heal recreates it there.
+    - An object without a gfid, which was created out of band, is assigned one.
+    - If good replicas disagree about the name, another client may be changing it. They are asked again, under the entry
+      lock if necessary.
+    - If a client died while changing the name, a heal settles that change. This comes first if a server is offline,
+      since that server may have the other half of the change.
+    - If they still disagree, some votes may not count (see `votes_that_count`).
+    - A heal settles the name if the object was moved out of band on one replica, if too few replicas have it, or if
+      they have different objects there. If only the operator can decide, it records the split-brain.
+    - If one copy of a file may have been edited out of band, a heal determines which and journals that.
 
-    `may_wait`: False if the caller holds the lock of the name, or asks for it at the same time. Then no step can wait
-    for this lock: if the copies differ, the error is ESTALE.
+    With `settled`, the heals are skipped because they have already been done. Internal calls never trigger them.
 
-    `way`: how a path leads to the object. If it does not lead there on each copy, the error is ESTALE.
+    `may_wait` is False if the caller holds the entry lock or is requesting it concurrently. No step can wait for that
+    lock then, so ESTALE is raised if the replicas differ.
+
+    `way` is the ancestor chain of the object. ESTALE is raised unless it leads there on every replica.
     """
     settled = settled or call.pid < 0 or not may_wait
     if loc.name.startswith(GLUSTERFS_OWN) and call.pid >= 0:
@@ -133,7 +137,7 @@ async def _by_votes(
     settled: bool,
     may_wait: bool,
 ) -> LookedUp:
-    """The last three steps of `lookup`: which object stands there, and which copy of it answers."""
+    """Run the last three steps of `lookup`: decide which object has the name, and which copy supplies the reply."""
     outcomes = told.outcomes
     votes, moved, settled = await _count_votes(afr, call, loc, outcomes, voters, settled)
     copies = copies_of(afr.copies.keys, outcomes)
@@ -166,7 +170,7 @@ async def _by_votes(
     inspection = inspection_of(afr, gfid, told.generation, told.moment, same_object)
     afr.copies.inodes[gfid].learn(inspection)
     if loc.named and not settled and _may_be_changed_by_hand(afr, gfid, inspection) and await afr.healer.examine(gfid):
-        return await lookup(afr, call, loc, settled=True)  # the edited copy is on record now
+        return await lookup(afr, call, loc, settled=True)  # the edit is journaled now
     if afr.strict_reads and may_wait and call.pid >= 0 and may_be_undone(afr, inspection):
         certain = await _certain_answer(afr, call, outcomes, inspection, gfid)
         if certain is not None:
@@ -175,7 +179,7 @@ async def _by_votes(
 
 
 def _may_be_changed_by_hand(afr: ReplicaSet, gfid: Gfid, inspection: Inspection) -> bool:
-    """A person may have saved one copy anew, edited one, or restored one that blames a later one."""
+    """Return whether a copy may have been replaced, edited, or restored with old blame, out of band."""
     if gfid in afr.copies.saved_anew or inspection.looks_edited(afr.choice.shared):
         return True
     return bool(later_than_accusers(inspection.copies))
@@ -184,21 +188,23 @@ def _may_be_changed_by_hand(afr: ReplicaSet, gfid: Gfid, inspection: Inspection)
 async def _at_other_names(
     afr: ReplicaSet, call: Call, gfid: Gfid, asked: Xdata | None, lacking: Collection[int]
 ) -> dict[int, Outcome[LookedUp]]:
-    """The answers of those `lacking` children that have the object elsewhere. One that has missed its rename may be the
-    only one with its last write, and with the blame for that."""
+    """Return the replies of the `lacking` children that have the object under another name.
+
+    A child that missed its rename may be the only one with its last write, and with the blame for that write.
+    """
     outcomes = await look(afr, call, Loc(gfid), asked)
     return {child: each for child, each in outcomes.items() if child in lacking and each.ok}
 
 
 @frozen
 class Told:
-    """What the children have answered. `generation` and `moment` are those of `Copies` when they were asked."""
+    """The children's replies, with the `generation` and `moment` of `Copies` when they were asked."""
 
     generation: int
     moment: int
     outcomes: dict[int, Outcome[LookedUp]]
     differ_for_sure: bool = False
-    """Good copies disagree about the name, though it was locked."""
+    """True if good replicas disagreed about the name even under the entry lock."""
 
 
 async def _ask_again(
@@ -211,13 +217,12 @@ async def _ask_again(
     may_wait: bool,
     on_a_way: bool,
 ) -> Told:
-    """Ask all children once more for the object, if they have `told` of one without a gfid, after it has got one; and
-    if the `voters` disagree about the name."""
+    """Repeat the lookup after assigning a gfid to an object without one, and if the `voters` disagree."""
     generation, moment, outcomes = told.generation, told.moment, told.outcomes
     if on_a_way and any(outcome.errno == errno.ESTALE for outcome in outcomes.values()):
         raise fail(errno.ESTALE, loc.name)
     nameless = {child for child, outcome in outcomes.items() if outcome.errno == errno.ENODATA}
-    if nameless and afr.suspects.children:  # by the lack of a gfid the healer sees there what a person has put in
+    if nameless and afr.suspects.children:  # the healer needs the missing gfid to spot out-of-band files there
         nameless -= afr.suspects.silent((await inspect(afr, call, loc.parent)).copies)
     if not may_wait and (nameless or (loc.named and disagree(outcomes))):
         raise fail(errno.ESTALE, loc.name)
@@ -243,12 +248,15 @@ async def _count_votes(
     voters: Collection[int],
     settled: bool,
 ) -> tuple[dict[int, Outcome[LookedUp]], bool, bool]:
-    """The answers that decide what stands at the name; whether a person has moved the object on one copy; and whether
-    the name counts as `settled` (see `lookup`)."""
+    """Decide which replies count for the name.
+
+    Return those replies, whether the object was moved out of band on one replica, and whether the name counts as
+    `settled` (see `lookup`).
+    """
     if not loc.named or not disagree(outcomes):
         return {child: outcomes[child] for child in voters if child in outcomes}, False, settled
     parent = await inspect(afr, call, loc.parent)
-    settled = settled or parent.may_change  # the change goes on, or the healer comes for its marks
+    settled = settled or parent.may_change  # the change is in progress, or its dirty flag brings the healer
     silent = afr.suspects.silent(parent.copies)
     heard = {child: outcome for child, outcome in outcomes.items() if child not in silent}
     votes = await votes_that_count(afr, call, loc, heard, parent)
@@ -259,8 +267,11 @@ async def _count_votes(
 async def _certain_answer(
     afr: ReplicaSet, call: Call, outcomes: dict[int, Outcome[LookedUp]], inspection: Inspection, gfid: Gfid
 ) -> LookedUp | None:
-    """The reply with attributes that a quorum agrees on. None if there are none: a person has to decide about the
-    object, and must find it all the same. ENOTCONN: too few children are up."""
+    """Return a reply with attributes that a quorum agrees on.
+
+    Return None if there are none: the operator has to decide about the object, and must still be able to find it.
+    Raises ENOTCONN if too few children are online.
+    """
     try:
         certain = await certain_attributes(afr, call, gfid)
     except OSError as error:
@@ -281,18 +292,16 @@ def _best_answer(
     found: frozenset[int],
     gfid: Gfid,
 ) -> LookedUp:
-    """The reply of a good copy, if possible of one that was `found` at the name.
+    """Return the reply of a good copy, preferably one that was `found` at the name.
 
-    If no copy is good in everything, one with good attributes answers. An afr above keeps its changelog in xattrs here,
-    and a copy that missed changes of attributes does not have all of it.
+    If no copy is good in every respect, one with good metadata is used. An afr above keeps its changelog in xattrs
+    here, and a copy that missed metadata changes does not have all of it.
     """
     if inspection.stand_ins and not inspection.readable:
-        refuse_without_bytes(
-            afr, gfid, inspection.stand_ins
-        )  # an empty or an old file would be taken for the right one
+        refuse_without_bytes(afr, gfid, inspection.stand_ins)  # an empty or stale file would be taken for the right one
     good = inspection.readable or readable(inspection.copies, [Kind.METADATA]) & found
     reply = _answer(afr, outcomes, good & found or good or (found - inspection.stand_ins) or found, gfid)
-    if not good:  # no copy has good attributes either: then the highest count of any copy is the safe one
+    if not good:  # no copy has good metadata either, so the highest counters of any copy are the safe choice
         merged = highest(outcomes[child].reply.xdata for child in inspection.copies)
         reply.xdata = without_own(afr.copies.keys, {**(reply.xdata or {}), **merged})
     return _merged(afr, reply, outcomes, good)
@@ -314,8 +323,10 @@ def _merged(
 
 
 def _absent(afr: ReplicaSet, votes: dict[int, Outcome[LookedUp]]) -> OSError:
-    """The error for a name that no vote has found. ENOENT only if enough children have said so: a child that is gone
-    may have the name."""
+    """Return the error for a name that no voter has.
+
+    It is ENOENT only if a quorum has replied, since an unreachable child may have the name.
+    """
     if any(outcome.errno == errno.ENOTCONN for outcome in votes.values()) and not afr.copies.quorum.met(
         {child for child, outcome in votes.items() if outcome.errno != errno.ENOTCONN}
     ):
@@ -324,7 +335,7 @@ def _absent(afr: ReplicaSet, votes: dict[int, Outcome[LookedUp]]) -> OSError:
 
 
 def _answer(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]], good: Collection[int], gfid: Gfid) -> LookedUp:
-    """The reply of the copy that is read, without the keys that concern only this afr."""
+    """Return the read replica's reply, without this afr's own keys."""
     reply = outcomes[afr.choice.of(good, gfid)].reply
     xdata = afr.suspects.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
     return LookedUp(reply.iatt, reply.postparent, without_own(afr.copies.keys, xdata))

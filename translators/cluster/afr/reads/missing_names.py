@@ -1,4 +1,4 @@
-"""Names that only some copies of a directory have are put on record, so that the next heal makes them on the others."""
+"""Journaling of entries that only some replicas of a directory have, so that the next heal creates them on the rest."""
 
 from __future__ import annotations
 
@@ -17,16 +17,17 @@ from ..replica_set import ReplicaSet
 from .inspecting import copies_of, look
 
 LACKING = frozenset((errno.ENOENT, *DAMAGED))
-"""The errors of a copy that has to get the name. If the disk finds it damaged, the heal says so."""
+"""The errors of a replica that needs to receive the entry. If it is damaged there, the heal reports that."""
 
 
 async def owe_names(afr: ReplicaSet, gfid: Gfid, found: Mapping[int, bytes]) -> None:
-    """Blame the copies that lack these names, so that the next heal looks at the directory. `found` gives for some
-    children one name that others lack.
+    """Blame the replicas that lack these entries, so that the next heal checks the directory.
 
-    The directory is locked first, and the names are looked up again: while a name is being made, some copies have it
-    and others do not yet. If a client has died in that, its marks bring the heal. Blame would spoil the vote: in each
-    directory of a move another copy would be right.
+    `found` maps some children to one name that they have and others lack.
+
+    The directory is locked first and the names are looked up again, because an entry that is being created exists on
+    only some replicas. If a client died during that, its dirty flag triggers the heal. Blame would then spoil the vote:
+    a different replica would win in each directory of a move.
     """
     call, held_by = afr.copies.own_call(), sorted(afr.copies.up)
     with suppress(OSError), afr.transactions.released((gfid,)):
@@ -43,7 +44,7 @@ async def owe_names(afr: ReplicaSet, gfid: Gfid, found: Mapping[int, bytes]) -> 
                 if lacking and there:
                     values = afr.copies.keys.owed(lacking, [Kind.ENTRY])
                     missed = pack(Missed(name, copy_tag(afr.copies.keys.pending[child]), LACKED) for child in lacking)
-                    # Without this record, all names on the blamed copy would count as outdated.
+                    # Without this journal entry, all entries of the blamed replica would count as outdated.
                     saying = call.with_xdata({MISSED_KEY: missed})
                     await afr.children[holder].xattrop(saying, Loc(gfid), XattropKind.ADD_ARRAY, values)
                     afr.copies.ask_again(gfid)

@@ -1,7 +1,7 @@
-"""The names that a copy has for an object in one directory.
+"""A cache of the names that a replica has for an object in one directory.
 
-That takes a listing of the directory. After a copy was away, each name that it has missed may ask for one. So the last
-listings are kept for as long as the directory on that copy has the same ctime.
+Finding them takes a listing, and after an outage every entry that the replica missed may need one. So recent listings
+are kept while the directory's ctime on that replica is unchanged.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from .listing import list_directory
 
 DIRECTORIES_MAX = 8
 SECONDS_MAX = 10.0
-"""How long a listing is kept. The ctime of a disk is coarse, and may hide a change."""
+"""The lifetime of a cached listing. A disk's ctime is coarse and may hide a change."""
 
 
 @define(eq=False)
 class Listed:
     state: tuple[int, int]
-    """The value of `Copies.generation`, and the ctime of the directory."""
+    """The membership epoch (`Copies.generation`) and the ctime of the directory."""
     until: float
     names: Mapping[Gfid, Sequence[bytes]]
 
@@ -36,7 +36,7 @@ class NamesBeside:
     _listed: dict[tuple[int, Gfid], Listed] = field(init=False, factory=dict)
 
     async def of(self, gfid: Gfid, child: int, directory: Iatt) -> Sequence[bytes]:
-        """`directory`: what the child has just told of it."""
+        """Return the child's names for `gfid` in a directory, given the attributes it has just reported for that."""
         key, state = (child, directory.gfid), (self._copies.generation, directory.ctime_ns)
         listed = self._listed.get(key)
         if listed is None or listed.state != state or listed.until < self._clock.monotonic():

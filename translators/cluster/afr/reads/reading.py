@@ -1,4 +1,4 @@
-"""Reading from one good copy, and from the next one if the first one fails."""
+"""Reading from one good copy, with failover to the next."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ R = TypeVar("R")
 ABOUT_THE_REQUEST = frozenset(
     (errno.ENODATA, errno.EINVAL, errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.EISDIR, errno.ENXIO, errno.EOPNOTSUPP)
 )
-"""Errors that count as an answer, because every good copy would give the same."""
+"""Errors that cause no failover, because every good copy would return the same."""
 
 
 async def good_copies(afr: ReplicaSet, call: Call, gfid: Gfid) -> frozenset[int]:
-    """The copies that decide what is there. With `strict-reads`, only those that a quorum holds for certain."""
+    """Return the authoritative copies of an object. With `strict-reads`, only those that a quorum agrees on."""
     return await (certain_copies if afr.strict_reads else readable_copies)(afr, call, gfid)
 
 
 async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]]) -> R:
-    """Ask one good copy of `target`, and the next one if the first one fails."""
+    """Call `ask` on one good copy of `target`, and on the next if that fails."""
     if afr.strict_reads:
         return await _read_strictly(afr, call, target, ask)
     good = afr.copies.known_readable(target.gfid) or await readable_for(afr, call, target)
@@ -51,9 +51,11 @@ async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Tra
 
 
 async def _read_strictly(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]]) -> R:
-    """Ask a copy on which a quorum agrees. If the file has changed before the copy answered, a quorum must agree on
-    that change, too, or the file is read again. One that changes all the time is read `INSPECTIONS_MAX` times at
-    most."""
+    """Read from a copy that a quorum agrees on.
+
+    If the file changed before the copy replied, a quorum must agree on that change too, or the read is repeated. A file
+    that keeps changing is read at most `INSPECTIONS_MAX` times, and the last reply is returned.
+    """
     certain = await certain_for(afr, call, target)
     for _ in range(INSPECTIONS_MAX):
         chosen = afr.choice.of(certain.keys(), target.gfid)
@@ -70,8 +72,11 @@ async def _read_strictly(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Cal
 async def _ask_in_turn(
     afr: ReplicaSet, copies: Sequence[int], ask: Callable[[Translator], Awaitable[R]], error: OSError
 ) -> R:
-    """The answer of the first of these good copies that can answer. An error about the request is an answer, too. If no
-    copy can answer, the error of the last one is raised, or `error` if there is no copy."""
+    """Return the reply of the first of these good copies that can serve the request.
+
+    An error in `ABOUT_THE_REQUEST` is raised immediately. If all copies fail, the last error is raised, or `error` if
+    there are no copies.
+    """
     for place, child in enumerate(copies):
         try:
             return await afr.laggards.ask_one(child, ask, copies[place + 1 :])

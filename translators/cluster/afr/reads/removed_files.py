@@ -1,8 +1,11 @@
-"""A program goes on using a file that it has removed. A copy that has missed the removal still has the file under its
-name, and is the only one that finds it by its gfid. It is left out all the same:
+"""Open files that were unlinked while a replica was offline.
 
-- afr does not read it. It may have missed writes, and the marks that say so went with the file on the other copies.
-- afr does not change it. A heal would take the change for a person's edit, and bring the file back.
+A replica that missed the unlink still has the file under its name, and is the only one that finds it by gfid. It is
+excluded nevertheless:
+
+- It is not read. It may have missed writes, and the counters that showed this disappeared with the file on the other
+  replicas.
+- It is not written. A heal would take the change for an out-of-band edit and resurrect the file.
 """
 
 from __future__ import annotations
@@ -16,8 +19,10 @@ from ..replica_set import ReplicaSet
 
 
 async def left_with_a_name(afr: ReplicaSet, target: Loc | Fd) -> frozenset[int]:
-    """The copies that still have this open file under a name, although it is removed on the others. From now on they do
-    not count as good, even if the others are no quorum then."""
+    """Return the replicas that still have a name for this open file, although it is unlinked on the others.
+
+    They no longer count as good from now on, even if the others are then not a quorum.
+    """
     state = afr.copies.inodes.known(target.gfid)
     if state is None or not isinstance(target, Fd) or state.missed_removal.isdisjoint(afr.copies.up):
         return NOBODY

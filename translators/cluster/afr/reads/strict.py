@@ -1,17 +1,17 @@
 """Strict reads: once any client has read a change, no client reads an older version.
 
-The usual rule reads any copy that is not blamed, and remembers for some time which copies those are. This allows two
-things that `strict-reads` rules out:
+By default, any copy that is not blamed may be read, and the set of such copies is cached for a while. That allows two
+anomalies that `strict-reads` rules out:
 
-- A client reads a copy that another client has just left behind.
-- A write that failed is seen, then it is gone, and then it is seen again.
+- A client reads a copy that has just missed another client's write.
+- A failed write is visible, then disappears, and then is visible again.
 
-With `strict-reads` each read first asks all children, and returns only what a quorum holds for certain:
+With `strict-reads`, each read first asks all children, and returns only what a quorum agrees on:
 
-- If the object is being changed, the read waits for the end of the change.
-- If a change has failed and left marks, the object is healed first. If that is impossible, the read fails with EIO.
-- If the file has changed before the copy is read, all children are asked once more.
-- A file that has lost its last name cannot be looked up. A caller that has it open reads it by the usual rule.
+- If the object is being changed, the read waits for the change to end.
+- If a change has failed and left counters, the object is healed first. If that is impossible, the read fails with EIO.
+- If the file changes before the copy is read, all children are asked again.
+- A file that has lost its last name cannot be looked up. A caller that has it open reads it by the default rule.
 """
 
 from __future__ import annotations
@@ -31,8 +31,10 @@ from .inspecting import ABSENT, inspect, readable_for
 
 
 async def certain_for(afr: ReplicaSet, call: Call, target: Loc | Fd) -> Mapping[int, Iatt | None]:
-    """The copies that may be read, with their attributes; also for a file that was unlinked while it was open. Of such
-    a file no attributes are known."""
+    """Return the copies that may be read, with their attributes.
+
+    For a file that was unlinked while open, the attributes are None.
+    """
     try:
         return await certain_attributes(afr, call, target.gfid)
     except OSError as error:
@@ -42,9 +44,11 @@ async def certain_for(afr: ReplicaSet, call: Call, target: Loc | Fd) -> Mapping[
 
 
 def was_certain(reply: object, copies: Mapping[int, Iatt | None]) -> bool:
-    """Was this read from a copy as it was when the quorum agreed? Another client may have begun to change the file
-    since. If that change fails, a heal may undo what was read of it. The time and the size of the file tell. They come
-    along with the bytes, so this asks nothing."""
+    """Return whether a reply was read from a copy in the state that the quorum agreed on.
+
+    Another client may since have begun to change the file, and if that change fails, a heal may undo what was read. The
+    mtime and size reveal this. They come with the data, so no extra call is needed.
+    """
     read: Iatt | None = getattr(reply, "iatt", None)
     if read is None or not read.is_file or None in copies.values():
         return True
@@ -54,16 +58,17 @@ def was_certain(reply: object, copies: Mapping[int, Iatt | None]) -> bool:
 
 
 async def certain_copies(afr: ReplicaSet, call: Call, gfid: Gfid) -> frozenset[int]:
-    """The copies that a quorum agrees on."""
+    """Return the copies that a quorum agrees on."""
     return frozenset(await certain_attributes(afr, call, gfid))
 
 
 async def certain_attributes(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Iatt]:
-    """The copies that a quorum agrees on, with their attributes. EIO if there is no such quorum, and a heal cannot make
-    one now.
+    """Return the copies that a quorum agrees on, with their attributes.
 
-    For calls of the system itself (pid below zero) one good copy is enough. If the other copies are suspect, only an
-    afr above can restore them, and for this it has to read what is here.
+    Raises EIO if there is no such quorum and a heal cannot establish one now.
+
+    For internal calls one good copy is enough. If the other replicas are unclean, only an afr above can restore them,
+    and to do so it has to read what is here.
     """
     quorum = afr.copies.quorum if call.pid >= 0 else Quorum(len(afr.children), 1)
     inspection = await inspect(afr, call, gfid)
@@ -80,8 +85,10 @@ async def certain_attributes(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[in
 
 
 def may_be_undone(afr: ReplicaSet, inspection: Inspection) -> bool:
-    """May the copies show a change that is not certain, and that a later reader would not see? For a directory that
-    concerns its attributes alone: its names are read by themselves."""
+    """Return whether the copies may show an unconfirmed change that a later reader would not see.
+
+    For a directory this concerns only its attributes, since its entries are read separately.
+    """
     copies = inspection.copies.values()
     if any(copy.iatt.is_dir and not copy.record.speaks_of(Kind.METADATA) for copy in copies):
         return False
@@ -89,15 +96,20 @@ def may_be_undone(afr: ReplicaSet, inspection: Inspection) -> bool:
 
 
 def _may_change(inspection: Inspection) -> bool:
-    """Is a change under way, or was one left in the middle? A copy of a file that missed a change, as on a full disk,
-    keeps its mark until it is healed, and says nothing about the others. The names of a directory are settled first."""
+    """Return whether a change is in progress or was interrupted.
+
+    A copy of a file that missed a change, for example on a full disk, stays dirty until it is healed, which says
+    nothing about the others. The entries of a directory are settled first.
+    """
     is_directory = any(copy.iatt.is_dir for copy in inspection.copies.values())
     return inspection.changing if is_directory else inspection.may_change
 
 
 async def _inspect_under_lock(afr: ReplicaSet, call: Call, inspection: Inspection, gfid: Gfid) -> Inspection:
-    """Inspect an object that has marks, while no client can change it: a client that changes the object holds a lock on
-    it. So marks that are still there were left behind."""
+    """Inspect a dirty object under a read lock.
+
+    A client holds a lock while it changes the object, so any dirty flag that remains was abandoned.
+    """
     lock: Lock = InodeLock(Loc(gfid), Flock(LockType.READ))
     if next(iter(inspection.copies.values())).iatt.is_dir:
         lock = EntryLock(Loc(gfid), None, LockType.READ)

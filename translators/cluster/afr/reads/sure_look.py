@@ -1,7 +1,7 @@
-"""Looking a name up while no client can change it.
+"""Locked lookup: looking a name up while no client can change it.
 
-If another client replaces the name while a lookup is on its way, one copy answers with the old object, and another copy
-with the new one. Neither copy is wrong. So a difference proves something only if it is seen under the lock of the name.
+If another client replaces the entry while a lookup is in flight, one replica returns the old object and another the new
+one. Neither is wrong, so a difference proves something only if it is seen under the entry lock.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from ..replica_set import ReplicaSet
 from .inspecting import look
 
 LOOKS_MAX = 16
-"""How often the copies are asked while other clients hold the lock. No reader waits for a lock: its holder may hang."""
+"""Maximum number of attempts while other clients hold the lock. Readers do not block on it: its holder may hang."""
 
 
 def disagree(votes: dict[int, Outcome[LookedUp]]) -> bool:
-    """True if some copies have the name and others do not, or if they have different objects there."""
+    """Return whether only some replicas have the name, or they have different objects there."""
     objects = {
         None if outcome.value is None else outcome.value.iatt.gfid
         for outcome in votes.values()
@@ -33,11 +33,13 @@ def disagree(votes: dict[int, Outcome[LookedUp]]) -> bool:
 async def look_surely(
     afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None, voters: Collection[int]
 ) -> tuple[dict[int, Outcome[LookedUp]], bool]:
-    """As `look`, for a name about which the `voters` disagreed. They are asked until they agree, or until they were
-    asked under the lock. If neither happens, a change is under way all the time, and the marks of the directory say
-    so. Returns also whether they were asked under the lock."""
+    """Repeat `look` for a name on which the `voters` disagreed, until they agree or the lock is obtained.
+
+    If neither happens, the name is changing constantly, and the directory's dirty flag shows that. Return the outcomes,
+    and whether they were obtained under the lock.
+    """
     directory = await look(afr, call.with_xdata(None), Loc(loc.parent))
-    holders = sorted(child for child, outcome in directory.items() if outcome.ok)  # the others cannot lock a name there
+    holders = sorted(child for child, outcome in directory.items() if outcome.ok)  # the others cannot lock a name in it
     own, lock = Call(lk_owner=afr.copies.new_lock_owner()), EntryLock(Loc(loc.parent), loc.name, LockType.READ)
     with afr.transactions.released((loc.parent,)):
         for _ in range(LOOKS_MAX):
@@ -49,5 +51,5 @@ async def look_surely(
                     return await look(afr, call, loc, asked), True
             except OSError as error:
                 if error.errno != errno.EAGAIN:
-                    break  # a child has gone, or the directory: the answers show that
+                    break  # a child or the directory is gone, as the replies show
     return outcomes, False

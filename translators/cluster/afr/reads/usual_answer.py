@@ -1,4 +1,4 @@
-"""The answer to a lookup where nothing is unusual. That is nearly always so, and then there is nothing to judge."""
+"""The lookup fast path, for the common case in which all replicas agree and there is nothing to decide."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ..replica_set import ReplicaSet
 from .glancing import alike
 
 NO_MARK = frozenset((None, ZEROS))
-"""What stands under the key of a mark that was never made, or that was taken back."""
+"""The values of a counter that was never set, or has been cleared."""
 
 
 def usual_answer(
@@ -25,8 +25,11 @@ def usual_answer(
     outcomes: Mapping[int, Outcome[LookedUp]],
     voters: Collection[int],
 ) -> LookedUp | None:
-    """The answer, if every copy that is up has the object, all are alike, and none bears a mark. None: the copies have
-    to be judged (see `lookup`). `generation` and `moment` are those of `Copies` when the children were asked."""
+    """Return the reply if every online replica has the object, all copies agree, and none has counters.
+
+    Return None if `lookup` has to evaluate the copies. `generation` and `moment` are the values in `Copies` when the
+    children were asked.
+    """
     copies = afr.copies
     up = copies.up
     if voters != up or outcomes.keys() != up or generation != copies.generation:
@@ -57,7 +60,7 @@ def usual_answer(
 
 
 def usual_absence(outcomes: Mapping[int, Outcome[LookedUp]], voters: Collection[int]) -> OSError | None:
-    """The error, if all copies that were asked are good for the directory, and none has the name."""
+    """Return the ENOENT error if all replicas asked are good for the directory and none has the name."""
     for outcome in outcomes.values():
         if outcome.error is None or outcome.error.errno != errno.ENOENT:
             return None
@@ -65,5 +68,5 @@ def usual_absence(outcomes: Mapping[int, Outcome[LookedUp]], voters: Collection[
 
 
 def _marked(keys: Keys, xdata: Xdata) -> bool:
-    """Does this copy bear a mark?"""
+    """Return whether a copy has any nonzero changelog counter."""
     return not NO_MARK.issuperset(map(xdata.get, keys.asked))

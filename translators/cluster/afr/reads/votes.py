@@ -1,4 +1,4 @@
-"""Which copies decide what stands at a name, if they disagree."""
+"""Voting in a lookup: which replicas decide the object at a name when they disagree."""
 
 from __future__ import annotations
 
@@ -24,19 +24,21 @@ from .sure_look import disagree, look_surely
 async def votes_that_count(
     afr: ReplicaSet, call: Call, loc: Loc, outcomes: dict[int, Outcome[LookedUp]], parent: Inspection
 ) -> dict[int, Outcome[LookedUp]]:
-    """The votes that count. There are these cases, by the rules that also hold for healing (see `judging_names`):
+    """Return the replies that decide which object is at a name.
 
-    - The good copies disagree, and a change of the directory is under way or its outcome is unknown. Then it is decided
-      for each object that was found whether it stands here or elsewhere.
-    - No good copy has the name, or even the good copies lack names. Then all copies that have an object there count,
-      except those from which the volume has removed it.
-    - A blamed copy has an object that no good copy has. It counts, too, if it is blamed for other names only.
-    - Else only the good copies of the directory count.
+    The cases follow the rules that also apply to healing (see `Judge`):
 
-    A `competing` version counts, too.
+    - The good replicas disagree, and a change of the directory is in progress or in doubt. For each object found, a
+      vote decides whether it belongs here or elsewhere.
+    - No good replica has the name, or even the good replicas lack entries. All replicas that have an object there
+      count, except those from which the volume has removed it.
+    - A blamed replica has an object that no good replica has. It counts too, if it is blamed only for other names.
+    - Otherwise only the good copies of the directory count.
 
-    If copies lack the name, no change is under way, and no copy blames them for it, then a person has changed one copy.
-    This is put on record for the next heal.
+    A `competing` version also counts.
+
+    If replicas lack the name, no change is in progress, and no replica blames them for it, then one was changed out of
+    band. That is journaled for the next heal.
     """
     voters = parent.readable or none_is_good(afr, loc.parent)
     for child in sorted(interrupted(afr, parent.copies, voters) & outcomes.keys()):
@@ -67,7 +69,10 @@ async def votes_that_count(
 async def _is_left_over(
     afr: ReplicaSet, loc: Loc, child: int, outcomes: dict[int, Outcome[LookedUp]], good: Collection[int]
 ) -> bool:
-    """Will a heal take from this name what an `interrupted` copy has there, if no good copy has it there, too?"""
+    """Return whether a heal would remove an `interrupted` replica's object from this name.
+
+    This assumes that no good replica has the same object there.
+    """
     if not outcomes[child].ok:
         return False
     iatt, call = outcomes[child].reply.iatt, afr.copies.own_call()
@@ -89,11 +94,11 @@ async def was_moved_by_hand(
     outcomes: dict[int, Outcome[LookedUp]],
     votes: dict[int, Outcome[LookedUp]],
 ) -> bool:
-    """True if a person has renamed the object on one copy: the copy lacks this name, has the object at another one, and
-    is not blamed for missing a move.
+    """Return whether the object was renamed out of band on one replica.
 
-    These are two files by now, and a write to one must not change the other. A file that is too long to be copied while
-    a caller waits is not written any more until a heal has copied it.
+    Such a replica lacks this name, has the object under another, and is not blamed for a missed move. These are two
+    files now, and a write to one must not change the other. A file that is too large to copy while a caller waits is
+    not written until a heal has copied it.
     """
     iatts = {outcome.value.iatt.gfid: outcome.value.iatt for outcome in votes.values() if outcome.value is not None}
     absent = {child for child, outcome in outcomes.items() if outcome.errno == errno.ENOENT}
@@ -111,8 +116,8 @@ async def was_moved_by_hand(
         absent -= {child for parts in missed.values() for child, stood in parts.items() if stood.gfid == gfid}
         absent -= {child for child, stood in missed.get(loc.name, {}).items() if stood == UNKNOWN}
         told = {child for child, stood in missed.get(loc.name, {}).items() if stood != LACKED}
-        # A copy that is blamed for this name may have missed a move from another directory. So the object's old name
-        # there proves nothing.
+        # A replica that is blamed for this name may have missed a move from another directory, so finding the object
+        # under its old name there proves nothing.
         in_same_directory = in_same_directory or bool(absent & told)
     if not absent:
         return False
@@ -121,17 +126,18 @@ async def was_moved_by_hand(
         return False
     if iatt.size > QUICK_BYTES_MAX and iatt.is_file and iatt.nlink == 1:
         outcomes, _ = await look_surely(afr, afr.copies.own_call(), loc, None, outcomes)
-        if disagree(outcomes):  # else a client has moved it
+        if disagree(outcomes):  # otherwise a client has moved it
             afr.copies.parted.add(gfid)
         return False
     return True
 
 
 async def _was_only_missed(afr: ReplicaSet, parent: Inspection, loc: Loc, gfid: Gfid, absent: Collection[int]) -> bool:
-    """The usual reason why copies lack a name: the volume has put the object there while they were away. They have it
-    at no other name here, but for those that the volume has taken from it.
+    """Return whether the `absent` replicas simply missed that the volume put the object at this name.
 
-    This reads only the record of these names. Thousands may have been missed, and each one comes here."""
+    This is the common case. They must have it under no other name here, except names from which the volume has removed
+    it. Only the journal entries of these names are read, since thousands may have been missed and each one gets here.
+    """
     call = afr.copies.own_call()
     missed = await missed_at(afr, call, loc.parent, loc.name)
     if any(missed.get(child, LACKED) == LACKED or child not in parent.copies for child in absent):
@@ -147,8 +153,11 @@ async def _was_only_missed(afr: ReplicaSet, parent: Inspection, loc: Loc, gfid: 
 
 
 async def _stands_beside(afr: ReplicaSet, gfid: Gfid, loc: Loc, children: Collection[int]) -> bool:
-    """True if one of these children has the object at another name of the same directory. The directory is listed for
-    this, because not every brick finds a renamed directory by its gfid before its new name is looked up."""
+    """Return whether one of these children has the object under another name in the same directory.
+
+    The directory is listed, because not every brick finds a renamed directory by gfid before its new name has been
+    looked up.
+    """
     for child in sorted(children):
         try:
             beside = await list_directory(afr.children[child], afr.copies.own_call(), loc.parent)
@@ -162,8 +171,10 @@ async def _stands_beside(afr: ReplicaSet, gfid: Gfid, loc: Loc, children: Collec
 def record_lacking(
     afr: ReplicaSet, parent: Inspection, loc: Loc, outcomes: dict[int, Outcome[LookedUp]], holders: Sequence[int]
 ) -> None:
-    """Some copies lack a name that others have, or find it damaged, and no copy blames them for it. Put that on record,
-    for the next heal. A copy that came back while this was looked up has not told yet whom it blames."""
+    """Journal, for the next heal, that replicas which are not blamed yet lack a name or have it damaged.
+
+    A replica that came back during this lookup has not yet reported whom it blames.
+    """
     for holder in [holder for holder in holders if holder in parent.copies][:1]:
         pending = parent.copies[holder].record.pending
         if not parent.changing and any(
@@ -180,8 +191,11 @@ async def _votes_after_unknown_outcome(
     found: Mapping[int, Iatt],
     parent: Inspection,
 ) -> dict[int, Outcome[LookedUp]]:
-    """The votes for the object that stands at the name, judged by what is on record of the moves of each object. ENOENT
-    if that is none. If the copies of the directory blame each other, the name may be in conflict."""
+    """Return the votes for the object that belongs at the name, judged by each object's counters for missed moves.
+
+    Raises ENOENT if none belongs there. If the copies of the directory blame each other, the name may be in
+    split-brain.
+    """
     copies = {
         gfid: placing_copies(afr.copies.keys, await look_for_moves(afr, call, gfid))
         for gfid in {iatt.gfid for iatt in found.values()}
@@ -195,8 +209,10 @@ async def _votes_after_unknown_outcome(
 
 
 async def _on_record_apart(afr: ReplicaSet, loc: Loc, found: Mapping[int, Iatt]) -> bool:
-    """Does the record say that each copy got its object here while the others were away? Then the outcome is known,
-    whatever other change has left its marks on the directory."""
+    """Return whether the journal shows that each replica got its object here while the others were offline.
+
+    The outcome is then known, whatever other change has left the directory dirty.
+    """
     if afr.copies.quorum.overlaps or not conflict(list(found.values())):
         return False
     missed = await missed_at(afr, afr.copies.own_call(), loc.parent, loc.name)
@@ -205,8 +221,10 @@ async def _on_record_apart(afr: ReplicaSet, loc: Loc, found: Mapping[int, Iatt])
 
 
 def _made_apart(found: Mapping[int, Iatt], copies: Mapping[Gfid, Mapping[int, Copy]]) -> bool:
-    """True if each copy has an object of its own here, which the others have nowhere. Two clients have made them while
-    they did not see each other, whatever else was going on: a person has to decide."""
+    """Return whether each replica has its own object here, which the others do not have anywhere.
+
+    Two partitioned clients have then created them, whatever else was going on, and the operator has to decide.
+    """
     return len(copies) > 1 and all(
         child in found and found[child].gfid == gfid for gfid, here in copies.items() for child in here
     )
@@ -215,14 +233,14 @@ def _made_apart(found: Mapping[int, Iatt], copies: Mapping[Gfid, Mapping[int, Co
 async def _votes_on_record(
     afr: ReplicaSet, loc: Loc, outcomes: dict[int, Outcome[LookedUp]]
 ) -> dict[int, Outcome[LookedUp]]:
-    """The votes of the copies that have an object there, without those from which the volume has removed it."""
+    """Return the votes of the replicas that have an object at the name, unless the volume has removed it."""
     return {child: outcome for child, outcome in (await _without_outdated(afr, loc, outcomes)).items() if outcome.ok}
 
 
 async def _without_outdated(
     afr: ReplicaSet, loc: Loc, outcomes: dict[int, Outcome[LookedUp]]
 ) -> dict[int, Outcome[LookedUp]]:
-    """All answers but those of copies which have missed a change of this name, and have nothing new there."""
+    """Return all replies except those of replicas that missed a change of this name and have nothing new there."""
     missed = await missed_at(afr, afr.copies.own_call(), loc.parent, loc.name)
     there = {child: outcome.value.iatt for child, outcome in outcomes.items() if outcome.value is not None}
     lacking = {child for child, stood in missed.items() if stood != LACKED} - there.keys()
@@ -231,7 +249,7 @@ async def _without_outdated(
         if child not in missed:
             continue
         others = outcomes.keys() - there.keys()
-        if missed[child].gfid != iatt.gfid:  # it may have been moved here while these were away
+        if missed[child].gfid != iatt.gfid:  # it may have been moved here while those were offline
             others -= lacking
         is_moved = missed[child] != LACKED and await lives_on(afr, iatt.gfid, others)
         may_be_old = not _was_written_alone(afr, child, outcomes)
@@ -241,8 +259,10 @@ async def _without_outdated(
 
 
 def _was_written_alone(afr: ReplicaSet, child: int, outcomes: Mapping[int, Outcome[LookedUp]]) -> bool:
-    """Has the file on this copy taken a write that all others missed? Then a heal does not remove it, though its size
-    and time may be those on record."""
+    """Return whether this copy of the file has a write that all others missed.
+
+    A heal does not remove it then, even if its size and mtime match the pre-image.
+    """
     reply, others = outcomes[child].reply, outcomes.keys() - {child}
     if afr.copies.quorum.overlaps or not others or not reply.iatt.is_file:
         return False
