@@ -1,125 +1,132 @@
-"""cluster/afr: replication. Read the files in this order:
+"""cluster/afr: synchronous replication with quorum and self-heal.
 
-    afr                  every fop, in short: it reads, changes or locks
+Core, in reading order:
+
+    afr                  the fop table
     settings             the options
-    copies               the children, and what is known about each copy
-    replica_set          what all parts share: the copies, and the parts that say which copies may be used
-    assembly             makes the parts, and tells them about children that come and go
-    changelog            the marks on disk, by which a copy blames others
-    on_record            the record of which names and versions each copy missed
-    verdict              the decisions about copies, as pure functions
-    wanted_copies        how many copies of a file hold its bytes, by its name
-    clocks               how far the clocks of the copies differ
-    own_keys             the xattrs that callers cannot see
+    copies               online replicas and cached per-object state
+    replica_set          state and interfaces shared by all components
+    assembly             construction, child events and operator commands
+    changelog            on-disk pending counters and dirty flags
+    on_record            the change journal: missed entries and their pre-images
+    verdict              quorum, blame and heal direction, as pure functions
+    wanted_copies        per-file replica counts and arbiters
+    clocks               clock skew between replicas
+    own_keys             reserved xattrs, hidden from callers
 
-changes: how a change reaches all copies
-    contents             bytes: the changes of one file share a transaction
-    names                names: the changes of one directory share a transaction, where they may
-    attributes           attributes: each change has its own transaction
-    counters             xattrop from a mirror above: its dirty flags need no transaction
+changes: write transactions
+
+    contents             data writes, which share a transaction per file
+    names                entry operations, which share a transaction per directory where possible
+    attributes           metadata changes, one transaction each
+    counters             xattrops from a mirror above, whose dirty flags need no transaction
     transaction          lock, pre-op, changes, post-op, unlock
-    unlocked             on local bricks the lock of a file is put off until a healer wants it
-    one_message          lock and pre-op leave together, and so do post-op and unlock
-    change               one change in it: wind the fop, and judge the answers
-    plain_reply          the same for names, where nothing is to be judged
-    last_names           a copy that has missed a new name of a file keeps the old one
-    returned_copies      changes of files on copies that are back and not healed yet
-    phases               runs the steps, and finishes them if the caller is cancelled
-    open_transaction, open_transactions    transactions that stay open for the changes to come
+    unlocked             deferred locking on local bricks
+    one_message          compound calls: lock with pre-op, post-op with unlock
+    change               one fop within a transaction, and its verdict
+    plain_reply          fast path for entry operations with unanimous replies
+    last_names           keeps the old name on a replica that missed a new link
+    returned_copies      writes to replicas that are back online but not yet healed
+    phases               runs the steps, and completes them if the caller is cancelled
+    open_transaction, open_transactions    eager locks
 
-reads: how a read finds a good copy
-    reading              read from one good copy; if that fails, from the next
-    inspecting           ask the copies of an object for their marks, and find the good ones
-    strict               the copies that a quorum agrees on, for strict reads
-    choice               which of several good copies is read
-    glancing             what stands at a path, if all copies are good and say the same
-    glances              the same for several paths, where other clients use the copies, too
-    along_a_way          a whole path, with one question to each copy
-    lookup, votes        the object at a name, and which copies decide if they differ
-    competing            two versions at one name, each made while the other copy was away
-    abandoned            tells the mark of a dead client from that of one at work
-    interrupted          a server that went away in the middle of a change of names
-    left_folders         a folder that a person has moved out of one disk
-    usual_answer         the same where nothing is to be judged
-    damaged_copies       no older copy is read in the place of a damaged one
-    removed_files        open files that have lost their last name, but not on every copy
-    sure_look            a name, while no client can change it
-    without_gfid         gives a gfid to an object that a lookup finds without one
-    listing              the directory of one child
-    indices              read the heal indices of a child; serve their union to a mirror above
-    listed_copies        learn from a listing which copies of its objects are good
-    joined_listing, missing_names    the names of all copies in one listing
-    names_beside         the names that a copy has for an object in one directory
+reads: finding a good copy
 
-locks: how a lock is taken on all children
-    child_locks, held    for transactions and healers
-    caller_locks         for callers above
-    open_files           opens files again on children that come back
-    application_locks    takes their fcntl locks again, too
+    reading              read from one good replica, with failover
+    inspecting           probe an object's changelogs to find the good copies
+    strict               quorum reads
+    choice               read replica selection
+    glancing             fast path resolution when all replicas are good and agree
+    glances              batched path resolution for replicas shared with other clients
+    along_a_way          path-checked lookup, with one call per replica
+    lookup, votes        entry lookup, and voting when replicas disagree
+    competing            two versions of one entry, each created while the other replica was offline
+    abandoned            distinguishes the dirty flag of a dead client from that of a live one
+    interrupted          a server that went offline during an entry operation
+    left_folders         directories moved out of one brick out of band
+    usual_answer         lookup fast path for unanimous replies
+    damaged_copies       prevents reading a stale copy in place of a corrupt one
+    removed_files        open files unlinked on only some replicas
+    sure_look            lookup under the entry lock
+    without_gfid         assigns a gfid to an object found without one
+    listing              directory listing of one replica
+    indices              heal indices of a replica, and their union for a mirror above
+    listed_copies        learns the good copies of entries from a listing
+    joined_listing, missing_names    merged listing of all replicas
+    names_beside         a replica's names for an object within one directory
 
-children: which children take part
-    identities, known_children    keep out wrong and empty disks
-    milestones, older_disks    keep out older states: backups, snapshots; say which names only they have
-    passed_without       finds an older state that has caught up while a copy was away
-    accepting, advice    accept a child that a person wants to be filled
-    new_copies           a copy that is new in the spec, and programs that do not know it yet
-    filling              copies that are not complete yet, and so do not serve alone
-    foreign              disks of other mirrors, which are not accepted by mistake
-    next_step, strangers    what a person is told about children that are kept out
-    farewells            a disk that has left, and may have what the others never had
-    rivals, predecessors    an old disk beside its successor, or beside copies that have all been replaced since
-    behind, left_behind, told_behind    a copy that misses what this program, or another one, has changed
-    doing_without        tells the servers which copies this program does not count on, for `status`
-    healed_by_others     such a copy, once another program has healed it
-    same_brick           two children that reach one disk
-    old_blame            the blame on an old disk that is only a part of a copy
-    returning            what a copy that was forgotten may know better
-    used_alone           until when two copies had the same
-    absences             tells the log who has gone, and who is back
-    left_out, forgetting    copies that the spec does not name, and copies that are taken out for good
-    laggards             children that do not answer in time
-    suspects             children that may have lost data with their power
+locks: locking on all replicas
 
-healing: how copies become equal again
-    crawl                finds what needs a heal, and runs the heals
-    small_files, simple_files    heal many small files at once, and say which ones are simple enough
-    missing_files                make small files that a copy lacks, with their contents
-    disk_to_disk                 the same without fops, where all copies are local disks
-    one_object           heals one object: contents, attributes and names, each under its lock
-    healing              the steps that these share: look, blame, lock, take blame back
-    names                heals the names of a directory
-    judging_names, nameless    decide what is to stand at each name; give a gfid to files that a person put there
-    places, marks_of_moves    put objects at their names, and move them between directories
-    half_made            settles a change of names in which a client has died, before a caller builds on it
-    deadlocks            one copy decides where directories wait for each other
-    cut_files            files that a shard above has cut into blocks, which no heal can copy
-    left_files           forgets files that a person has moved out of the only disks that had them
-    removed_directories    forgets what copies missed in directories that are gone
-    contents             heals bytes and attributes
-    stand_ins, number_of_copies    say which copies hold no bytes; give each file as many copies as are wanted
-    turns                the order in which the objects of one heal have their turn
-    overlapping          one heal begins while another one waits for its disks
-    progress             where a comparison of all files goes on that was interrupted
-    waiting, forecast    count what waits for a heal, and what it will remove
-    at_work, history     how far the present heal has come; when the last one ended
-    pace                 how fast a heal may go
-    examining, comparing    find copies that differ without a mark
-    notes                what each copy has noted of an object beside its bytes
-    unbroken             no long file is left half healed by a program that ends soon
-    edits, counted_edits    follow what a person has edited on one disk, unless there are too many such files
-    restored_marks       marks that a file has brought along from a backup
-    later_writes         what a person has written on a disk after a change of unknown outcome
-    resolving            decides between versions, as a person says
-    keeping, whereabouts    keep a person's version under another name
-    renamed_files        what a person has renamed on a disk that was away is not overwritten
-    archives             what was moved away on one copy is not destroyed by changes at its old name on another
-    versions             where such versions are, so that a person hears of them
-    below                heals split-brain in an afr below, where another child is right
-    power_loss           heals suspects
-    damage               what the disk of a copy cannot read: the others have it on record until the disk is repaired
-    unreadable           copies of which some bytes cannot be read
-    missing_by_damage    a copy that misses nothing else is as good as before
-    faults               exceptions that the healer does not expect end no program
+    child_locks, held    internal locks of transactions and healers
+    caller_locks         locks forwarded for callers above
+    open_files           reopens fds on replicas that reconnect
+    application_locks    fcntl locks, and their recovery after a reconnect
+
+children: membership
+
+    identities, known_children    replica UUIDs and admission; rejects blank and wrong disks
+    milestones, older_disks    generation numbers; detects rolled-back replicas and their unique entries
+    passed_without       solo runs; detects a rolled-back replica whose generation has caught up
+    accepting, advice    accepting a rejected replica for resync
+    new_copies           a replica added to the spec, and clients that do not know it yet
+    filling              resyncing replicas, which must not serve alone
+    foreign              guards against accepting a disk of another mirror
+    next_step, strangers    operator hints for rejected replicas
+    farewells            tombstones of removed replicas
+    rivals, predecessors    a replaced disk that reappears
+    behind, left_behind, told_behind    outdated replicas, which missed changes of this or another client
+    doing_without        advertises on the servers which replicas this client is not using, for `status`
+    healed_by_others     detects that another client has healed an outdated replica
+    same_brick           detects two children that reach one brick
+    old_blame            blame stored on an old, incomplete disk
+    returning            newer changes on a removed replica that returns
+    used_alone           when two replicas diverged
+    absences             logs replicas going offline and returning
+    left_out, forgetting    replicas missing from the spec, and permanent removal
+    laggards             fencing of stragglers
+    suspects             replicas that may have lost data in an unclean shutdown
+
+healing: self-heal
+
+    crawl                the self-heal daemon: finds and runs pending heals
+    small_files, simple_files    batch heal of small files, and which files qualify
+    missing_files        creates missing small files with their contents
+    disk_to_disk         the same, bypassing fops when all replicas are local
+    one_object           heals one object's data, metadata and entries, each under its lock
+    healing              shared steps: inspect, blame, lock, clear blame
+    names                entry heal
+    judging_names, nameless    decides each entry; assigns gfids to files added out of band
+    places, marks_of_moves    places objects at their names and moves them between directories
+    half_made            resolves the in-doubt entry operation of a dead client before a caller builds on it
+    deadlocks            breaks rename cycles between directories
+    cut_files            sharded files, which a heal cannot copy
+    left_files           forgets files moved out of band from the only bricks that held them
+    removed_directories  drops the journal entries of removed directories
+    contents             data and metadata heal
+    stand_ins, number_of_copies    assigns arbiters and enforces per-file replica counts
+    turns                the heal queue
+    overlapping          starts one heal while another waits for its disks
+    progress             the scrub cursor
+    waiting, forecast    counts pending heals and predicts removals
+    at_work, history     progress of the current heal; time of the last one
+    pace                 throttling
+    examining, comparing    finds copies that differ without changelog counters
+    notes                per-object metadata that each replica stores besides the data
+    unbroken             keeps a short-lived process from leaving a large file half healed
+    edits, counted_edits    propagates out-of-band edits, unless there are too many
+    restored_marks       changelog counters restored from a backup along with a file
+    later_writes         out-of-band writes after a change with an unknown outcome
+    resolving            split-brain resolution by operator policy
+    keeping, whereabouts    saves conflict copies
+    renamed_files        protects files renamed out of band on an offline replica
+    archives             protects a file renamed on one replica from changes at its old name on another
+    versions             records conflict copies for the operator
+    below                heals split-brain in a nested afr from another replica
+    power_loss           heals unclean replicas
+    damage               keeps unreadable objects journaled until the disk is repaired
+    unreadable           copies with unreadable ranges
+    missing_by_damage    a replica that lacks only damaged objects is not outdated
+    faults               contains unexpected exceptions in the healer
     report               the result of a heal
 """
 

@@ -1,4 +1,4 @@
-"""cluster/afr: every child holds a copy of everything."""
+"""The cluster/afr translator: one method per fop, each delegating to the read, write or locking code."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ class Afr(Assembly):
             fd.gfid = attempted.iatt.gfid
             return attempted, NOBODY
         done = await attempted
-        for child in done.blame:  # it may have opened another file
+        for child in done.blame:  # the replica may have opened a different file
             self.children[child].release(fd)
         made = self.name_changes.learn(done)
         if made.iatt.gfid == call.asked("gfid-req"):
@@ -153,7 +153,7 @@ class Afr(Assembly):
 
     @property
     def whole_files(self) -> bool:
-        """Not if some copies hold no bytes: these would get them all the same."""
+        """False if there are arbiters, which would be sent the contents along with the `mknod`."""
         everywhere = self.wanted_copies.everywhere and not self.copies.keys.arbiters
         return everywhere and all(child.whole_files for child in self.children)
 
@@ -163,9 +163,9 @@ class Afr(Assembly):
         return await self.name_changes.make(loc, Translator.mknod, call, loc, mode, rdev, umask)
 
     def _placing(self, call: Call, name: bytes) -> Call:
-        """The call that makes a file of this name. Every copy of it says from the start which ones hold no bytes."""
+        """Return the call for creating a file with this name, so that every copy lists its arbiters from the start."""
         if name.startswith(GLUSTERFS_OWN) and call.asked(FREE_PATH_KEY) is not None:
-            raise fail(errno.EOPNOTSUPP, name)  # a lookup refuses this name, and servers do not
+            raise fail(errno.EOPNOTSUPP, name)  # lookup refuses this name, but servers do not
         if self.wanted_copies.everywhere:
             return call
         stand_ins = self.wanted_copies.stand_ins(name, self.copies.up)
@@ -206,12 +206,11 @@ class Afr(Assembly):
         return await self.name_changes.move(call, old, new, None if call.pid < 0 else self._spare_versions)
 
     async def _spare_versions(self, gfid: Gfid) -> None:
-        """Called before a caller removes or replaces a name of the object. The caller has seen one version of it, and
-        must not delete others.
+        """Protect versions of an object that the caller has not seen, before it removes or replaces a name.
 
-        - The replicas are unverified: they are compared first.
-        - No copy is known to be good: EIO. But if only parts of one version are in reach, the caller means this one.
-        - A person has edited a copy that was away: that version is kept under another name first.
+        - Unverified replicas are compared first.
+        - If no copy is known to be good, raise EIO, unless all online copies are partial or arbiters.
+        - An out-of-band edit on a replica that was offline is saved as a conflict copy first.
         """
         if gfid in self.copies.unverified:
             await self.crawler.compare(gfid)
@@ -226,8 +225,10 @@ class Afr(Assembly):
         await self.crawler.keep_edits(gfid)
 
     async def _there(self, call: Call, loc: Loc) -> Gfid:
-        """The object at a name that a client of a server has sent: it comes without a gfid. The null gfid if the name
-        cannot be looked up. EIO: the copies have different objects there."""
+        """Return the gfid at a name, or the null gfid if the lookup fails. Clients of a server send no gfid.
+
+        Raise EIO if the replicas have different objects there.
+        """
         try:
             return (await lookup(self, call.with_xdata(None), loc, settled=True)).iatt.gfid
         except OSError as error:
@@ -245,13 +246,13 @@ class Afr(Assembly):
         *args: P.args,
         **_: P.kwargs,
     ) -> R:
-        """Call a fop on one good copy."""
+        """Call a fop on one good replica."""
         if isinstance(target, Fd):
             self.files.refuse_lost(target)
             there: Loc | Fd = target
         else:
             there = await object_at(self, call, target)
-        if self.strict_reads and not call.attributes:  # they tell whether a copy has changed since it was inspected
+        if self.strict_reads and not call.attributes:  # attributes reveal a change since the inspection
             call = attrs.evolve(call, attributes=True)
         return await read(self, call, there, lambda child: getattr(child, fop.__name__)(call, there, *args))
 
@@ -289,8 +290,7 @@ class Afr(Assembly):
         truncate: Callable[[int], Awaitable[Changed]],
         set_others: Callable[[NewAttributes], Awaitable[Changed]],
     ) -> Changed:
-        """Change the size first, then the other attributes. A size belongs to the contents, which have marks and heals
-        of their own."""
+        """Set the size, then the other attributes. The size is data, which has its own counters and heal."""
         assert new.size is not None
         resized = await truncate(new.size)
         others = attrs.evolve(new, size=None)
@@ -350,8 +350,7 @@ class Afr(Assembly):
         return await self.content_changes.change_whole(Translator.zerofill, call, fd, offset, length)
 
     async def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Changed:
-        """Afterwards all earlier writes are on the disks, and this client keeps no lock and no dirty mark on the
-        file."""
+        """Make all earlier writes durable, and release this client's eager lock and dirty flag on the file."""
         await self.files.caught_up(fd)
         done = await self.content_changes.change(WHOLE, Translator.fsync, call, (fd, datasync), True, closes=True)
         reply: Changed = done.reply
@@ -359,7 +358,7 @@ class Afr(Assembly):
         return reply
 
     async def flush(self, call: Call, fd: Fd) -> Acknowledged:
-        """The caller closes the file. Afterwards it holds no lock on it. EBADFD: it had lost a lock before."""
+        """Flush the file and release the caller's locks on it. Raise EBADFD if a lock was lost earlier."""
         await self.files.followed(fd)
         await self.transactions.close_before_flush(fd.gfid)
         self.application_locks.flushed(call, fd)
@@ -380,14 +379,16 @@ class Afr(Assembly):
         return reply
 
     async def fsyncdir(self, call: Call, fd: Fd, datasync: int = 0) -> Acknowledged:
-        """Afterwards this client keeps no lock and no dirty mark on the directory."""
+        """Sync the directory, and release this client's eager lock and dirty flag on it."""
         await self.transactions.close(fd.gfid)
         await self.transactions.arrived()
         return self.copies.quorum_reply(await self.laggards.fan_out(Translator.fsyncdir, call, fd, datasync))
 
     async def statfs(self, call: Call, loc: Loc) -> Space:
-        """The space of the smallest child, as everything must fit into each. Children that hold no files, or few of
-        them, do not count while another one is up."""
+        """Return the space of the replica with the least free space, since all data must fit on each.
+
+        Replicas that are arbiters for all or most files are ignored while another replica is online.
+        """
         outcomes = await self.laggards.fan_out(Translator.statfs, call, loc)
         self.copies.quorum_reply(outcomes)
         spaces = {self.copies.index[outcome.child]: outcome.value for outcome in outcomes if outcome.value is not None}
@@ -403,8 +404,11 @@ class Afr(Assembly):
         return await self._list(call, fd, size, offset, lambda child, at: child.readdir(call, fd, size, at))
 
     async def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> Entries:
-        """Only entries whose copy is known to be good have attributes. For the others the caller needs a lookup. With
-        `strict-reads` no entry has any: another client may have left that copy behind since."""
+        """List a directory, with attributes only for entries whose copy is known to be good.
+
+        The caller must look up the others. With `strict-reads` no entry has attributes, because another client may have
+        made the listed replica stale in the meantime.
+        """
         if fd.gfid in INDEX_AT:
             return self.indices.page(fd, size, offset)
         if self._is_looked_after and (reply := await self._list_unmarked(call, fd, size, offset)):
@@ -438,13 +442,19 @@ class Afr(Assembly):
 
     @property
     def _is_looked_after(self) -> bool:
-        """True for a volume of a GlusterFS cluster: all its clients put on record what a copy misses, and people do not
-        edit its bricks. (With `strict-reads` a quorum is asked all the same.)"""
+        """Whether the changelog can be fully trusted, as in a GlusterFS cluster.
+
+        There, every client records what a replica misses and nobody edits the bricks. False with `strict-reads`, which
+        always consults a quorum.
+        """
         return not self.known_children and not self.strict_reads
 
     async def _list_unmarked(self, call: Call, fd: Fd, size: int, offset: int) -> Entries | None:
-        """A listing as one copy has it, if no copy is blamed for anything; None if one may be. The copies are asked
-        after the listing. So each change that the listing lacks is on record by then, or its caller still waits."""
+        """Return one replica's listing if no replica is blamed for anything, or None if one may be.
+
+        The changelog is checked after the listing is read. By then, any change missing from the listing has either been
+        recorded or has not yet been acknowledged to its caller.
+        """
         listing = self._slot(fd).listing
         if offset and listing is not None and listing.has_marks:
             return None
@@ -481,7 +491,7 @@ class Afr(Assembly):
         slot: OpenFd = fd.slots.setdefault(self, OpenFd(os.O_DIRECTORY))
         return slot
 
-    # --- extended attributes: callers can neither see nor change the afr's own ---------------------------------
+    # --- extended attributes: afr's own are hidden from callers and cannot be changed ----------------------------
 
     async def getxattr(self, call: Call, loc: Loc, name: str | None) -> Xattrs:
         if name == MISSED_KEY:
@@ -546,6 +556,8 @@ class Afr(Assembly):
 
 
 def _told(call: Call, loc: Loc) -> bool:
-    """Does the caller say which object it has seen at the name? Clients of a server do not, nor does a rename to a name
-    that was free. Calls of the system itself need not."""
+    """Return whether the caller supplied the gfid it saw at the name, or is internal and need not.
+
+    Clients of a server supply none, nor does a rename to a name that was free.
+    """
     return loc.gfid != NULL_GFID or call.pid < 0

@@ -1,4 +1,4 @@
-"""Makes the parts of an afr, and tells them about children that come and go."""
+"""Construction of afr's components, dispatch of child events to them, and the operator commands."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ from .replica_set import ReplicaSet
 
 @attrs.define(eq=False, repr=False)
 class Assembly(ReplicaSet):
-    """See `Afr`."""
+    """The lifecycle, event handling and commands of `Afr`."""
 
     transactions: OpenTransactions = attrs.field(init=False, repr=False)
     files: OpenFiles = attrs.field(init=False, repr=False)
@@ -81,8 +81,10 @@ class Assembly(ReplicaSet):
     doing_without: DoingWithout = attrs.field(init=False, repr=False)
 
     async def start(self) -> None:
-        """Make the parts. They are not made earlier, as a program may check a spec of thousands of volumes and start
-        only a few."""
+        """Create the components.
+
+        This is deferred until start because a process may validate a spec of thousands of volumes and start only a few.
+        """
         salt = self.seams.random.getrandbits(32).to_bytes(4, "big")
         copies = self.copies = Copies(self.name, self.children, self.asked_quorum, self._keys(), salt)
         self.absences = Absences(copies)
@@ -121,17 +123,17 @@ class Assembly(ReplicaSet):
     async def stop(self) -> None:
         self.transactions.stop()
 
-    # --- children that come and go -----------------------------------------------------------------------------------
+    # --- child events ------------------------------------------------------------------------------------------------
 
     def notify(self, event: Event) -> None:
-        """Pass an event on to the parts. Parents see this node as up while a quorum of its children is up."""
+        """Dispatch an event to the components. Parents see this node as up while a quorum of its children is up."""
         if isinstance(event, ParentDown):
             self._about_to_stop()
         child = self.copies.index.get(event.source) if event.rises else None
         if child is None:
             super().notify(event)
         elif isinstance(event, ObjectsChanged):
-            # The client that has changed them may have missed a copy. A cache above would keep its old bytes.
+            # The other client's change may have missed a replica, and a cache above would keep that stale data.
             for gfid in [gfid for gfid, _ in event.objects] or list(self.copies.inodes):
                 self.copies.ask_again(gfid)
             self.rise(event)
@@ -146,7 +148,7 @@ class Assembly(ReplicaSet):
             self.known.went(child)
         elif isinstance(event, ChildChanged):
             self.copies.generation += 1
-            self.transactions.close_all_soon()  # a brick that came back below the child holds none of their locks
+            self.transactions.close_all_soon()  # a brick that reconnected below the child has none of their locks
             self.application_locks.changed(child)
             self.crawler.wake()
             self._tell_parents(better=True)
@@ -162,16 +164,17 @@ class Assembly(ReplicaSet):
         self.known.milestones.close()
 
     def _contended(self, event: Contention) -> None:
-        """Another client wants a lock. If the lock is kept only for changes to come, it is given back now; otherwise
-        after the present change."""
+        """Handle lock contention: release an eager lock now if it is idle, or else after the current change."""
         if event.domain != self.name:
             self.rise(event)
         elif not event.name:
             self.transactions.contended(event.gfid, is_dir=event.name is not None)
 
     def take_part(self, admitted: Collection[int], better: bool) -> None:
-        """From now on exactly the `admitted` children take part, except fenced ones and those that are `behind`.
-        `better`: a child came or told something new, so more may be possible than before."""
+        """Bring exactly the `admitted` replicas online, except those that are fenced or outdated.
+
+        `better` means that a child connected or reported new state, so operations that failed may now succeed.
+        """
         copies, suspect = self.copies, self.suspects.decisive
         admitted = self.told_behind.may_serve(admitted, self.known.identities)
         gone, copies.admitted = copies.admitted - admitted, admitted
@@ -227,8 +230,7 @@ class Assembly(ReplicaSet):
                 self.tasks.start_daemon(watch(self))
 
     def _tell_parents(self, better: bool) -> None:
-        """Tell the parents whether this node is up. Before every child has been heard it is not called down: it may
-        still come up."""
+        """Report this node's state to its parents. It is not reported down until every child has reported in."""
         if self.copies.quorum.met(self.copies.up):
             if self.state is not State.UP:
                 self.rise(ChildUp(self))
@@ -245,20 +247,19 @@ class Assembly(ReplicaSet):
 
     @property
     def left_out(self) -> Mapping[str, str]:
-        """By name, the copies that the spec does not name, each with what a person has to know: they may have taken
-        changes that those here have not seen."""
+        """Replicas missing from the spec, by name, each with a warning that it may have newer changes."""
         names = map(self.copies.name_of, sorted(self.copies.left_out))
         why = "is not in this spec and may have newer files (is the spec old? get the present one"
         return {name: f"{why}; lost? heal --forget {name})" for name in names}
 
     @property
     def stale_replicas(self) -> dict[str, list[str]]:
-        """By replica that has missed changes of this client, the replicas that have them."""
+        """A map from each replica that missed changes by this client to the replicas that have them."""
         name_of = self.copies.name_of
         return {name_of(child): sorted(map(name_of, self.behind.newer_than(child))) for child in self.behind.children}
 
     def inherit_stale_replicas(self, stale: Mapping[str, Collection[str]]) -> None:
-        """Take over another client's `stale_replicas`, except where their journal is online or was given up."""
+        """Adopt another client's `stale_replicas`, except where their journal is online or was abandoned."""
         numbers, up = {child.name: number for number, child in enumerate(self.children)}, self.copies.up
         forgotten = {child.name for child in self.children if child.state is not State.UP} & self.kept_out.keys()
         for name in stale.keys() & numbers.keys():
@@ -273,8 +274,11 @@ class Assembly(ReplicaSet):
 
     @property
     def health(self) -> str:
-        """For people: `up` or `down`, then each child that is kept out or fenced, with the reason, then the copies that
-        the spec leaves out, then the error that ended the last heal. The parts are joined by commas."""
+        """A comma-separated summary for the operator.
+
+        It gives `up` or `down`, each rejected or fenced replica with the reason, the replicas missing from the spec,
+        and the error that ended the last heal.
+        """
         out = {name: f"kept out: {why}" for name, why in self.known.advice.items()}
         out |= {self.children[child].name: "fenced: it owes an answer" for child in self.laggards.fenced}
         words = [f"{name} {why}" for name, why in out.items()]
@@ -282,7 +286,7 @@ class Assembly(ReplicaSet):
         words += [f"the healer {self.crawler.trouble}"] if self.crawler.trouble else []
         return ", ".join([self.state.value, *words])
 
-    # --- callers that go away ----------------------------------------------------------------------------------------
+    # --- disconnect and release --------------------------------------------------------------------------------------
 
     def disconnect(self, client: str) -> None:
         self.mirrors_above.disconnect(client)
@@ -315,19 +319,18 @@ class Assembly(ReplicaSet):
     # --- commands ----------------------------------------------------------------------------------------------------
 
     async def accept(self, child_name: str, join: bool = False, told: Callable[[HealItem], object] = untold) -> None:
-        """Accept a child that is kept out: it counts as empty, and the next full heal fills it.
+        """Accept a rejected replica. It is treated as empty, and the next full heal resyncs it.
 
-        The others are healed first. What one of them has missed may be on one other copy alone, since the disk that had
-        it, too, is gone. If that copy went away, the new disk would make up a quorum with the old state.
+        The other replicas are healed first, and `told` is called for each object healed. A change that one of them
+        missed may now exist on a single replica, since the replaced disk is gone. If that replica went offline, the new
+        disk and the stale one would form a quorum.
 
-        `told` is called with each object that is healed so.
-
-        EINVAL: there is no such child, or no other child that could fill it. ENOTCONN: a child cannot be asked.
-        ENOTEMPTY: the disk belongs to another mirror, and the caller does not want its files to `join` those here.
+        Raise EINVAL if there is no such child or no other child to resync from, ENOTCONN if a child is unreachable, and
+        ENOTEMPTY if the disk belongs to another mirror and `join` is false.
         """
         await self.known.quiet()
         if len(self.copies.up) > 1 and child_name in self.known.reasons:
-            with suppress(OSError):  # a disk that fails must not keep another one from being replaced
+            with suppress(OSError):  # a failing disk must not block the replacement of another
                 await self.heal(told=told)
         self.crawler.after_accept = []
         numbers = [number for number, child in enumerate(self.children) if child.name == child_name]
@@ -338,21 +341,26 @@ class Assembly(ReplicaSet):
         self.behind.given_up(numbers[0])
 
     async def older_than(self, child_name: str) -> list[str]:
-        """The copies that are known to miss changes which only the former disk of this child has. If a new disk is
-        accepted there, these changes are given up."""
+        """Return the replicas known to lack changes that only this child's former disk has.
+
+        Accepting a new disk in its place abandons those changes.
+        """
         await self.known.quiet()
         return older_than(self, self.known, child_name)
 
     async def take_out(self, copy: str) -> None:
-        """Take a copy out for good that is down or not in the spec. Afterwards this graph must be closed, and one
-        without the copy opened. EINVAL, EBUSY, ENOTCONN: see `forgetting.take_out`."""
+        """Permanently remove a replica that is offline or not in the spec.
+
+        Afterwards this graph must be closed and reopened without the replica. Raise EINVAL, EBUSY or ENOTCONN as
+        `forgetting.take_out` does.
+        """
         await self.known.quiet()
         number = require_forgettable(self, self.known, copy)
         if number in self.copies.left_out:
             await require_known_to_none(self, self.known.identities, number)
         self.behind.given_up(number)
         self.told_behind.given_up = True
-        self.take_part(self.known.admitted, better=True)  # what it alone had is given up: the others go on without it
+        self.take_part(self.known.admitted, better=True)  # abandon its unique changes so the others can serve
         await self.rest()
         await take_out(self, self.known, lambda: self.crawler.candidates(False), copy)
 
@@ -365,9 +373,11 @@ class Assembly(ReplicaSet):
         told: Callable[[HealItem], object] = untold,
         pace: Pace | None = None,
     ) -> HealReport:
-        """Heal one object, or all that the bricks' indices list. `full`: compare all objects of the tree. `policy`
-        decides conflicts. `name`: heal only this name of a directory. `told` is called with each object as soon as it
-        is healed. `pace` says how fast it may go."""
+        """Heal one object, or every object in the bricks' heal indices.
+
+        `full` compares the whole tree. `policy` resolves split-brain. `name` restricts the heal to one directory entry.
+        `told` is called for each object as soon as it is healed. `pace` throttles the heal.
+        """
         await self.known.quiet()
         await self.rest()
         report = await self.crawler.heal(gfid, full, policy, name, told, pace, waits_for_others=True)
@@ -379,11 +389,13 @@ class Assembly(ReplicaSet):
         return report
 
     async def pending(self, on: Collection[int] | None = None) -> HealReport:
-        """The objects that need a heal. Nothing is healed. `on`: the children whose marks are read; by default those
-        that are up."""
+        """Report the objects that need a heal, without healing them.
+
+        `on` selects the replicas whose changelogs are read; the default is all that are online.
+        """
         await self.rest()
         return await self.crawler.pending(on)
 
     async def rest(self) -> None:
-        """Wait until no lock and no mark is kept for changes to come."""
+        """Release all eager locks and their dirty flags, and wait until that is done."""
         await self.transactions.close_all()

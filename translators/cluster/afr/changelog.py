@@ -1,29 +1,29 @@
-"""The changelog on disk: counters in xattrs of each object, by which a copy says what other copies have missed.
+"""The on-disk changelog: per-object xattr counters in which each replica records what the others missed.
 
-The xattr `trusted.afr.<name of child j>` on the copy of child i blames j: it counts the changes that i has and j
-missed. It has three counters, for data, metadata and entries. The dirty key has three counters of the same form: they
-count the changes that have begun, until the outcome of each is known. All are big-endian, and changed only by xattrop,
-so that the numbers of several clients add up.
+Pending counters. The xattr `trusted.afr.<child j>` on replica i blames j: it counts changes that i has and j missed. It
+holds three counters, for data, metadata and entries. The dirty key has the same form and counts changes that have
+started but whose outcome is not yet known. All counters are big-endian and are modified only by xattrop, so updates
+from several clients add up.
 
-While a directory on our own servers stays locked for the changes to come, its dirty mark stands under
-`trusted.afr.<name of the afr>.volgraph-names.dirty`. A healer of GlusterFS does not know this key. If a brick went down
-meanwhile, it would take the usual mark for a reason to merge the copies, and bring removed names back.
+Eager entry locks. While a directory on volgraph servers is eagerly locked, its dirty flag is stored under
+`trusted.afr.<afr>.volgraph-names.dirty`, which GlusterFS's healer does not know. If a brick went down with the standard
+flag set, that healer would merge the replicas and resurrect removed entries.
 
-A move to another directory changes two directories, and no xattrop can blame a copy on both at once. A crash between
-the two would leave half of the blame. So the copy is blamed first on the object itself, under the same key with the
-ending `.volgraph-moved`. This mark goes when both directories have theirs. After a crash it is still there, and says
-for both directories which copy is right.
+Cross-directory renames. No xattrop can blame a replica on two directories atomically, and a crash in between would
+leave half of the blame. The replica is therefore first blamed on the moved object, under its pending key plus
+`.volgraph-moved`. That counter is cleared once both directories carry their blame. If it survives a crash, it decides
+which replica is right for both directories.
 
-One mark is about the copy that bears it. While a heal writes a file on a disk, or a copy takes changes though it has
-missed earlier ones, that copy is neither the old file nor the new one: it may be full of zeros. So it says itself that
-it is not complete, under `trusted.afr.<name of the afr>.volgraph-incomplete`. The mark is set before the first byte
-changes, and goes when all bytes are synced. Without it, nothing on that disk would tell once the good copies are away.
-A copy that a heal has made together with its bytes counts 2^16 there, and has the low 31 bits of its mtime, in ns, in
-the third counter. Nothing else on record says that these bytes are the volume's, and not a person's.
+Partial copies. While a heal writes a file, or a replica takes writes after missing earlier ones, its copy is neither
+the old version nor the new one and may be full of zeros. The copy flags itself under
+`trusted.afr.<afr>.volgraph-incomplete`, from before the first byte changes until all data is synced. Without the flag,
+nothing on that brick would reveal this while the good replicas are offline. A copy that a heal created together with
+its contents has 2^16 in the first counter and the low 31 bits of its mtime (in ns) in the third. This is the only
+evidence that the volume wrote those contents, rather than an out-of-band edit.
 
-Some copies of a file are to hold no bytes (see `stand_ins`). Every copy says so of each of them, by 2^30 in its data
-counter. A program that does not know this takes it for blame: it reads no such copy, and fills it when it heals. Here
-the number is taken off when the counters are read (`Record.read`). So what is left in them is blame, as everywhere.
+Arbiters. Some replicas hold no data for a file. Every copy records each such arbiter by adding 2^30 to the arbiter's
+data counter. Software that does not know this convention sees blame, so it never reads the arbiter and fills it during
+a heal. `Record.read` subtracts the offset, which leaves ordinary blame.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ NOBODY: frozenset[int] = frozenset()
 
 
 class Kind(IntEnum):
-    """A kind of change; its value is the place of its counter."""
+    """A kind of change. The value is the index of its counter."""
 
     DATA = 0
     METADATA = 1
@@ -61,28 +61,28 @@ NONE: Counters = (0, 0, 0)
 
 
 def packed(kind: Kind, amount: int) -> bytes:
-    """The xattrop value that adds `amount` to one counter. The counters wrap at 32 bits, so it may be negative."""
+    """Return the xattrop value that adds `amount` to one counter. Counters wrap at 32 bits, so it may be negative."""
     values = [0, 0, 0]
     values[kind] = amount % 2**32
     return COUNTERS.pack(*values)
 
 
 def one_change(kind: Kind) -> Counters:
-    """The dirty counters during one change of this kind."""
+    """Return the dirty counters while one change of this kind is in flight."""
     return int(kind is Kind.DATA), int(kind is Kind.METADATA), int(kind is Kind.ENTRY)
 
 
 def one_miss(kind: Kind) -> Counters:
-    """The numbers by which one missed change raises the counters.
+    """Return the counter increments for one missed change.
 
-    A missed name is counted as entry and also as data. For a healer of GlusterFS that means: compare all names. Without
-    it, that healer looks only at the names that its own index lists (granular entry heal), and ours are not there.
+    A missed entry operation counts as both entry and data, which tells GlusterFS's healer to compare all entries.
+    Otherwise it would check only the names in its own index (granular entry heal), where ours are not listed.
     """
     return (1, 0, 1) if kind is Kind.ENTRY else (int(kind is Kind.DATA), int(kind is Kind.METADATA), 0)
 
 
 def about(counters: Counters, kind: Kind) -> Counters:
-    """The counters that belong to this kind of change; the others are 0."""
+    """Return the counters that belong to this kind of change, with the others set to 0."""
     data, metadata, entry = counters
     if kind is Kind.ENTRY:
         return data, 0, entry
@@ -94,18 +94,18 @@ def added(counters: Counters, more: Counters) -> Counters:
 
 
 def made_whole(source: Iatt) -> Counters:
-    """The mark of a copy that a heal makes with the bytes and the times of this file."""
+    """Return the `incomplete` counters for a copy that a heal creates with the contents and times of `source`."""
     return MADE_WHOLE, 0, source.mtime_ns % 2**31
 
 
 def taken_back(counters: Counters) -> bytes:
-    """The xattrop value that subtracts counters that were read before."""
+    """Return the xattrop value that subtracts previously read counters."""
     data, metadata, entry = counters
     return COUNTERS.pack(-data % 2**32, -metadata % 2**32, -entry % 2**32)
 
 
 def unpacked(value: object) -> Counters:
-    """The counters in a stored value. A value that is missing or of another form counts as zeros."""
+    """Decode stored counters. A missing or malformed value decodes as zeros."""
     if value is not None and isinstance(value, (bytes, bytearray, memoryview)) and len(value) == COUNTERS.size:
         data, metadata, entry = COUNTERS.unpack(value)
         return data, metadata, entry
@@ -151,7 +151,7 @@ class Field(Enum):
     INCOMPLETE = ".volgraph-incomplete"
     GENERATION = MILESTONE_SUFFIX
     IDENTITY = ID_SUFFIX
-    # Further keys on each root. They end like the identity, so that bricks do not take them for counters.
+    # Further root keys. They share the identity's suffix so that bricks do not treat them as counters.
     COMPARED = f".compared{ID_SUFFIX}"
     COPIES = f".copies{ID_SUFFIX}"
     FAREWELLS = f".farewells{ID_SUFFIX}"
@@ -194,61 +194,61 @@ def milestone_keys(name: str, children: int) -> tuple[str, ...]:
 
 @frozen
 class Keys:
-    """The names of the xattrs that one afr uses."""
+    """The xattr keys that one afr uses, and the xattrop values built from them."""
 
     pending: tuple[str, ...]
-    """For the marks that blame each copy, in the order of the copies."""
+    """The pending counters that blame each replica, in replica order."""
     dirty: str
-    """For changes that have begun, until the outcome is known."""
+    """The dirty flag: changes in flight whose outcome is not yet known."""
     own_dirty: str = ""
-    """The same, for names in a directory that stays locked. Only volgraph reads it."""
+    """The dirty flag of an eagerly locked directory. Only volgraph reads it."""
     identity: str = ""
-    """On each root: the ids of the children (see `identities`)."""
+    """On each root: the replica UUIDs."""
     milestones: tuple[str, ...] = ()
-    """On each root: how far each copy has come (see `milestones`), by its place in the list of `copies`."""
+    """On each root: the generation number of each replica, by its position in the list under `copies`."""
     passed_without: str = ""
-    """On each root: the milestones that it has passed while other copies were away (see `passed_without`)."""
+    """On each root: the generations that this replica passed while others were offline (solo runs)."""
     copies: str = ""
-    """On each root: the keys in `pending` of all copies (see `left_out`)."""
+    """On each root: the `pending` keys of all members, including those missing from the spec."""
     compared: str = ""
-    """On a root: how far a comparison has come (see `progress`)."""
+    """On a root: the scrub cursor."""
     history: str = ""
-    """On each root: when the last heal ended (see `healing.history`)."""
+    """On each root: when the last heal ended."""
     versions: str = ""
-    """On each root: where other versions of files were kept (see `healing.versions`)."""
+    """On each root: where conflict copies were saved."""
     filling: str = ""
-    """On the root of a copy that is not complete yet (see `filling`)."""
+    """On the root of a replica that is resyncing or otherwise incomplete."""
     replaced: str = ""
-    """On each root: the ids of disks that had a place here before (see `predecessors`)."""
+    """On each root: the UUIDs of replaced disks."""
     farewells: str = ""
-    """On each root: the last milestones of those disks, and of forgotten ones (see `farewells`)."""
+    """On each root: tombstones with the last generation of replaced and removed disks."""
     used: str = ""
-    """On each root: when the copy last took part (see `older_disks`)."""
+    """On each root: when the replica was last in use."""
     wanted: str = ""
-    """On each root: for which number of copies all files were healed last (see `number_of_copies`)."""
+    """On each root: the `replicate` rules that were last applied to all files."""
     suspect: str = ""
-    """On each root: a mirror above has yet to heal what this one may have lost (see `suspects`)."""
+    """On each root: a mirror above has yet to heal what this one may have lost in an unclean shutdown."""
     incomplete: str = ""
-    """For the mark of a file of which this copy has only a part."""
+    """The flag of a partial copy."""
     unverified: str = ""
-    """For the flag of a file whose replicas were added out of band and have not been compared completely."""
+    """The flag of a file whose replicas were added out of band and have not been compared completely."""
     arbiters: frozenset[int] = NOBODY
-    """The copies that hold no bytes of any file. No file has a mark that says so."""
+    """The replicas that are arbiters for every file. This is not recorded on the files."""
     moved: tuple[str, ...] = attrs.field(init=False)
-    """For the marks that blame each copy for a missed move to another directory."""
+    """The counters that blame each replica for a missed cross-directory rename."""
     asked: dict[str, int] = attrs.field(init=False)
-    """The xdata of a lookup that wants all counters. The values are their sizes, as in GlusterFS."""
+    """Lookup xdata that requests all counters. The values are their sizes, as in GlusterFS."""
     own: frozenset[str] = attrs.field(init=False)
-    """All keys that the afr keeps for itself."""
+    """All keys reserved by this afr."""
     _begun: Sequence[dict[str, bytes]] = attrs.field(init=False)
-    """By kind of change, the xattrop values of a pre-op."""
+    """The pre-op xattrop values, by kind of change."""
     _ended: Sequence[dict[str, bytes]] = attrs.field(init=False)
-    """By kind of change, the xattrop values of a post-op after which no copy is blamed."""
+    """The xattrop values of a post-op that blames nobody, by kind of change."""
     _held: dict[str, bytes] = attrs.field(init=False)
     _released: dict[str, bytes] = attrs.field(init=False)
-    """The same two for names in a directory that stays locked."""
+    """`_held` and `_released` are the pre-op and post-op values for an eagerly locked directory."""
     beside_own_mark: dict[str, bytes] = attrs.field(init=False)
-    """The usual pre-op for names, which also reads `own_dirty`. A brick of GlusterFS would store that key."""
+    """The standard entry pre-op, extended to read `own_dirty`. A GlusterFS brick would store that key."""
 
     @classmethod
     def of(cls, afr: str, pending: tuple[str, ...], dirty: str, arbiters: frozenset[int] = NOBODY) -> Keys:
@@ -318,69 +318,72 @@ class Keys:
         return {self.own_dirty: packed(Kind.ENTRY, -1)}
 
     def owned(self, name: str) -> bool:
-        """True if the xattr is one of these."""
+        """Return whether this afr reserves the xattr."""
         return name in self.own
 
     @property
     def asked_moves(self) -> dict[str, int]:
-        """The xdata of a lookup that wants the marks for missed moves."""
+        """Lookup xdata that requests the counters for missed cross-directory renames."""
         return dict.fromkeys(self.moved, COUNTERS.size)
 
     def pre_op(self, kind: Kind, own_mark: bool = False) -> dict[str, bytes]:
-        """The xattrop values that announce a change. The zeros for the other keys only read the marks that exist.
-        `own_mark`: under the key that only volgraph reads."""
+        """Return the pre-op xattrop values. The zeros for the other keys only read the existing counters.
+
+        With `own_mark`, the dirty flag goes under `own_dirty`.
+        """
         return self._held if own_mark else self._begun[kind]
 
     def post_op(self, kind: Kind, failed: Collection[int], own_mark: bool = False) -> dict[str, bytes]:
-        """The xattrop values that end a change and blame the copies `failed`. A single xattrop does both, so that no
-        crash comes between."""
+        """Return the post-op xattrop values, which clear the dirty flag and blame `failed` in one atomic step."""
         ended = self._released if own_mark else self._ended[kind]
         return {**ended, **self.owed(failed, (kind,))} if failed else ended
 
     def owed(self, failed: Collection[int], kinds: Sequence[Kind]) -> dict[str, bytes]:
-        """The xattrop values that blame the copies `failed` for one missed change of each kind."""
+        """Return the xattrop values that blame `failed` for one missed change of each kind."""
         owed = NONE
         for kind in kinds:
             owed = added(owed, one_miss(kind))
         return {self.pending[child]: COUNTERS.pack(*owed) for child in failed}
 
     def standing_in(self, children: Collection[int]) -> dict[str, bytes]:
-        """The xattrs by which a copy of a file says that these copies are to hold no bytes."""
+        """Return the xattrs that record these replicas as arbiters of a file."""
         return {self.pending[child]: STANDS_IN for child in children}
 
     def hold_all(self, stand_ins: Collection[int]) -> dict[str, bytes]:
-        """The xattrop values that take that back. Such a copy must have all bytes already."""
+        """Return the xattrop values that turn arbiters into data replicas. They must already hold all the data."""
         return {self.pending[child]: packed(Kind.DATA, -STANDS_IN_COUNT) for child in stand_ins}
 
     def said_to_stand_in(self, xdata: Xdata | None) -> frozenset[int]:
-        """The copies of which the call that makes a file says so."""
+        """Return the replicas that the xdata of a create call designates as arbiters."""
         if not xdata or xdata.keys().isdisjoint(self.pending):
             return NOBODY
         return frozenset(child for child, key in enumerate(self.pending) if key in xdata)
 
     def owed_move(self, failed: Collection[int], amount: int = 1) -> dict[str, bytes]:
-        """The xattrop values that blame the copies `failed`, on an object, for a missed move to another directory; -1
-        takes the blame back. The metadata counter serves for all types of objects: bricks may raise an entry counter by
-        themselves."""
+        """Return the xattrop values that blame `failed`, on the moved object, for a missed cross-directory rename.
+
+        An `amount` of -1 clears the blame. The metadata counter is used for all object types, because bricks may
+        increment an entry counter on their own.
+        """
         return {self.moved[child]: packed(Kind.METADATA, amount) for child in failed}
 
 
 @define
 class Record:
-    """The marks on one copy of an object."""
+    """The decoded changelog of one copy of an object."""
 
     pending: list[Counters]
-    """By child, the changes that it missed."""
+    """The changes that each replica missed, by replica index."""
     dirty: Counters = NONE
-    """The changes that have begun, and whose outcome is not known yet."""
+    """Changes in flight whose outcome is not yet known."""
     own_dirty: Counters = NONE
-    """Those of them that stand under the key that only volgraph reads."""
+    """The part of `dirty` that is stored under `Keys.own_dirty`."""
     incomplete: Counters = NONE
-    """Not zero: this copy has only a part of the file. It counts as bytes."""
+    """Nonzero if this copy is partial. It counts as missing data."""
     stand_ins: frozenset[int] = NOBODY
-    """The copies that are to hold no bytes, if the object is a file."""
+    """The arbiters, if the object is a file."""
     unverified: Counters = NONE
-    """Not zero: the replicas look alike, but only their ends have been compared. This blames none of them."""
+    """Nonzero if the replicas look alike but only their ends have been compared. This blames none of them."""
 
     @classmethod
     def read(cls, keys: Keys, values: Xdata | Mapping[str, bytes] | None) -> Record:
@@ -397,30 +400,30 @@ class Record:
 
     @classmethod
     def of_moves(cls, keys: Keys, values: Xdata | Mapping[str, bytes] | None) -> Record:
-        """The marks for missed moves. They stand in the metadata counters."""
+        """Decode the counters for missed cross-directory renames, which use the metadata position."""
         return cls([unpacked((values or {}).get(name)) for name in keys.moved])
 
     def dirty_marks(self, keys: Keys) -> dict[str, Counters]:
-        """The changes that have begun, by the key under which they stand."""
+        """Return the dirty counters by xattr key."""
         data, metadata, entry = map(sub, self.dirty, self.own_dirty)
         return {keys.dirty: (data, metadata, entry), keys.own_dirty: self.own_dirty}
 
     def marks(self, keys: Keys) -> dict[str, Counters]:
-        """What this copy says of all copies, by key."""
+        """Return the pending and dirty counters by xattr key."""
         return dict(zip(keys.pending, self.pending, strict=True)) | self.dirty_marks(keys)
 
     @property
     def was_made_whole(self) -> bool:
-        """Has a heal made this copy with its bytes, and not come to its end?"""
+        """Whether a heal created this copy with its contents and has not finished."""
         return self.incomplete[Kind.DATA] >= MADE_WHOLE
 
     def is_as_made(self, copy: Iatt) -> bool:
-        """Is this such a copy, and has it not been written since?"""
+        """Return whether an unfinished heal created this copy and it has not been written since."""
         return self.was_made_whole and self.incomplete[-1] == made_whole(copy)[-1]
 
     @property
     def accuses(self) -> bool:
-        """True if the copy blames any child for any change."""
+        """Whether this copy blames any replica for any change."""
         return any(map(any, self.pending))
 
     @property
@@ -428,11 +431,11 @@ class Record:
         return self.accuses or any(self.dirty) or any(self.incomplete)
 
     def lacks(self, kinds: Sequence[Kind]) -> bool:
-        """True if this copy has only a part of what these kinds of changes make."""
+        """Return whether this copy is partial and `kinds` includes data."""
         return Kind.DATA in kinds and any(self.incomplete)
 
     def speaks_of(self, kind: Kind) -> bool:
-        """True if there is any mark about this kind of change."""
+        """Return whether any pending or dirty counter is set for this kind of change."""
         return any(any(about(counters, kind)) for counters in (self.dirty, *self.pending))
 
     def blames(self, child: int, kinds: Sequence[Kind]) -> bool:

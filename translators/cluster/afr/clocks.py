@@ -1,5 +1,8 @@
-"""How far the clocks of the copies differ. Each copy dates a write by its own clock. Without a correction, a wrong
-clock would make every file look as if a person had changed it."""
+"""Clock skew between replicas.
+
+Each replica timestamps writes with its own clock. Without a correction, a wrong clock would make every file look edited
+out of band.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +24,16 @@ class Clocks:
     _suspects: Suspects
     _clock: Clock
     _ahead: dict[int, tuple[object, frozenset[int]]] = field(factory=dict)
-    """By child: when its clocks were read, and how many ns they were ahead of ours. A child that is a cluster has
-    several disks, and any of them may have the file."""
+    """By child: the state in which its clocks were read, and their offsets from ours in ns.
+
+    A child that is a cluster has several bricks, any of which may hold the file.
+    """
 
     async def is_still(self, child: int, iatt: Iatt, stood: Stood) -> bool:
-        """True if the copy still holds exactly what the record says, or on a suspect an earlier state of it. The
-        recorded time may be from another copy's clock."""
+        """Return whether a copy still matches the pre-image, or an earlier state if the replica is unclean.
+
+        The journaled mtime may come from another replica's clock.
+        """
         for each in stood.each:
             if await self._is_still(child, iatt, each):
                 return True
@@ -46,11 +53,11 @@ class Clocks:
         return False
 
     async def time_on(self, child: int) -> int:
-        """The time on the child's disk, in ns. If its disks differ, the earliest."""
+        """Return the current time on the child's bricks in ns; the earliest if they differ."""
         return self._clock.time_ns() + min(await self.ahead_of_ours(child), default=0)
 
     async def ahead_of_ours(self, child: int) -> frozenset[int]:
-        """By how many ns the clocks of the child's disks are ahead. Empty if no disk can be asked."""
+        """Return how many ns each of the child's brick clocks is ahead of ours. Empty if no brick is reachable."""
         node = self._copies.children[child]
         now = self._copies.generation, [disk.state for disk in copies_below(node)]
         when, ahead = self._ahead.get(child, (None, frozenset[int]()))

@@ -1,5 +1,7 @@
-"""The copies of one afr: which children hold them, which children are up, how many make a quorum, and which copies of
-an object are good. All parts of the afr use this file, and it uses none of them."""
+"""Shared replica state: which replicas are online, the quorum, and the cache of each object's good copies.
+
+All other components of afr build on this state.
+"""
 
 from __future__ import annotations
 
@@ -17,54 +19,55 @@ from .verdict import Copy, Quorum, combined_error, stand_ins, unblamed
 R = TypeVar("R")
 
 HEALER_PID = -6
-"""A brick knows healers by this pid."""
+"""The pid by which a brick recognizes a healer."""
 NO_GENERATION = -1
-"""In place of a generation: ask the copies again before the next read."""
+"""An invalid membership epoch, which forces an inspection before the next read."""
 SAME_TIME_NS = 2_000_000_000
-"""Times that differ by less count as equal, because FAT keeps times to two seconds."""
+"""Timestamps closer than this are treated as equal, because FAT has a resolution of two seconds."""
 
 QUICK_BYTES_MAX = 64 << 20
-"""Longer files are not compared or copied while a caller waits."""
+"""Larger files are not compared or copied while a caller waits."""
 
 
 @define
 class InodeState:
-    """This client's knowledge about the copies of one object."""
+    """This client's cached knowledge of the copies of one object."""
 
     generation: int = NO_GENERATION
-    """The value of `Copies.generation` for which `readable` is valid. It changes when a child comes or goes."""
+    """The membership epoch (`Copies.generation`) for which `readable` is valid."""
     readable: frozenset[int] = frozenset()
-    """The copies that are good."""
+    """The replicas with a good copy."""
     stand_ins: frozenset[int] = NOBODY
-    """The copies that are to hold no bytes. They are never read."""
+    """The arbiters, which hold no data and are never read."""
     witnesses: frozenset[int] = NOBODY
-    """Those of them that have missed nothing."""
+    """The arbiters that have missed nothing."""
     incomplete: frozenset[int] = frozenset()
-    """The copies that have only a part of the file."""
+    """The replicas with a partial copy."""
     missed_removal: frozenset[int] = NOBODY
-    """The copies that have missed that this client removed or replaced a name of the object."""
+    """The replicas that missed this client's removal or replacement of a name of the object."""
     missed_link: frozenset[int] = NOBODY
-    """The copies that have missed that this client gave the object another name."""
+    """The replicas that missed a new hard link made by this client."""
     split: bool = False
-    """Of a directory: each copy has missed names that another one has."""
+    """For a directory: whether each replica has missed entries that another one has."""
     in_doubt: frozenset[int] = NOBODY
-    """Of a directory that bears the mark of another client: the copies that are not blamed for names."""
+    """For a directory with another client's dirty flag: the replicas that are not blamed for entries."""
     changed_at: int = 0
-    """The value of `Copies.moment` when this client last learnt that a copy missed a change, or may have missed one."""
+    """The value of `Copies.moment` when this client last learned that a replica missed, or may have missed, a change.
+    """
 
     def learn(self, inspection: Inspection) -> bool:
-        """Take over the result of an inspection. False if something has changed since the inspection began."""
+        """Cache the result of an inspection. Return False, caching nothing, if a change has outdated it."""
         if self.changed_at > inspection.moment:
             return False
         self.readable, self.incomplete = inspection.readable, inspection.incomplete
         self.stand_ins, self.witnesses = inspection.stand_ins, inspection.witnesses
         self.split, self.in_doubt = inspection.split, inspection.in_doubt
-        # If a change is under way, perhaps by another client, a copy may be blamed as soon as it ends.
+        # A change in flight, perhaps by another client, may blame a replica as soon as it ends.
         self.generation = NO_GENERATION if inspection.changing else inspection.generation
         return True
 
     def learn_that_all_are_good(self, generation: int, moment: int, copies: frozenset[int]) -> None:
-        """The same for an inspection that has found no mark, and all of these copies alike."""
+        """Like `learn`, for an inspection that found all of `copies` alike and no counters set."""
         if self.changed_at <= moment:
             self.generation, self.readable, self.split = generation, copies, False
             self.stand_ins = self.witnesses = self.incomplete = self.in_doubt = NOBODY
@@ -72,19 +75,19 @@ class InodeState:
 
 @define
 class Inspection:
-    """The answers of all children about their copies of one object, asked at the same time."""
+    """The replies of all replicas to one concurrent probe of an object."""
 
     generation: int
     moment: int
     copies: Mapping[int, Copy]
     readable: frozenset[int]
-    """The copies that are good."""
+    """The replicas with a good copy."""
     own_marks: Mapping[int, Counters]
-    """By child, the dirty counters that this client's own change has set. They say nothing new."""
+    """The dirty counters set by this client's own transaction, by replica. They are not evidence of other changes."""
     changing: bool = field(init=False)
-    """Another client is changing the object, or has left marks."""
+    """Whether another client is changing the object or has left dirty flags."""
     stand_ins: frozenset[int] = field(init=False)
-    """The copies that are to hold no bytes."""
+    """The arbiters."""
 
     def __attrs_post_init__(self) -> None:
         self.stand_ins = stand_ins(self.copies)
@@ -95,7 +98,7 @@ class Inspection:
 
     @property
     def may_change(self) -> bool:
-        """The same without the marks on copies that missed a change: these stay until a heal."""
+        """Like `changing`, but ignoring the dirty flags of stale copies, which remain until a heal."""
         return self._marked(self.good or self.copies)
 
     @property
@@ -104,7 +107,7 @@ class Inspection:
 
     @property
     def witnesses(self) -> frozenset[int]:
-        """The stand-ins that have missed nothing."""
+        """The arbiters that have missed nothing."""
         return self.stand_ins & unblamed(self.copies) if self.stand_ins else NOBODY
 
     @property
@@ -112,9 +115,12 @@ class Inspection:
         return frozenset(child for child, copy in self.copies.items() if any(copy.record.incomplete)) - self.stand_ins
 
     def looks_edited(self, shared: frozenset[int]) -> bool:
-        """True if good copies of a file differ in size while no client changes it. Then a person has edited one copy.
-        Also if one that has other users (`shared`) is older: nothing else tells that its disk was restored. Long
-        files are left to the heal, as a wrong clock would have them read at each lookup."""
+        """Return whether the good copies of an idle file show signs of an out-of-band edit or a restore.
+
+        A difference in size indicates an edit. An older mtime on a replica that has other users (`shared`) is the only
+        sign that its disk was restored. The mtime check leaves large files to the healer, since a wrong clock would
+        cause them to be read on every lookup.
+        """
         if len(self.readable) < 2 or self.changing or self.own_marks:
             return False
         iatts = [self.copies[child].iatt for child in self.readable]
@@ -137,65 +143,69 @@ class Inspection:
 
     @property
     def split(self) -> bool:
-        """True if even a readable copy is blamed for names. This happens to directories: each copy may lack names that
-        another one has."""
+        """Whether even a readable copy is blamed for entries, as when each replica lacks entries that another has."""
         return any(copy.record.pending[child][Kind.ENTRY] for copy in self.copies.values() for child in self.readable)
 
 
 class UnderWay(Protocol):
-    """A change that is being made."""
+    """A change in flight."""
 
     live: set[int]
-    """The children that still take part in it."""
+    """The replicas that are still participating."""
 
 
 @define(eq=False)
 class Copies:
-    """The children of an afr, by their index, and what is known about their copies."""
+    """The replicas of an afr, identified by child index, and the cached state of their objects."""
 
     name: str
     """The afr's name."""
     children: Sequence[Translator]
     quorum: Quorum
     keys: Keys
-    """The xattr names of the marks. `keys.pending` has the children first, then the copies that the spec leaves out."""
+    """The xattr keys. `keys.pending` lists the children first, then the replicas missing from the spec."""
     owner_salt: bytes
-    """The first bytes of all lock owners of this client, unlike those of other clients."""
+    """The prefix of all this client's lock owners, which distinguishes them from other clients'."""
 
     index: dict[Translator, int] = field(init=False)
     up: set[int] = field(init=False, factory=set)
-    """The children that are up, belong to this afr, and are not fenced."""
+    """The online replicas: connected, admitted and not fenced."""
     admitted: frozenset[int] = field(init=False, default=frozenset())
-    """The children in `up`, and the fenced ones."""
+    """The replicas in `up` plus the fenced ones."""
     unfilled: set[int] = field(init=False, factory=set)
-    """The children whose copies are not complete yet (see `children.filling`). They do not take part without another
-    one."""
+    """The replicas that are being resynced. They serve only alongside a complete one."""
     generation: int = field(init=False, default=0)
-    """Goes up when a child comes or goes. What is known about an object is valid for one generation."""
+    """The membership epoch, incremented when a child comes or goes. Cached object state is valid for one epoch."""
     departures: list[int] = field(init=False)
-    """How often each child has gone down. It has dropped all locks then, with the connection."""
+    """How often each child has gone down. Each time, it lost all its locks along with the connection."""
     went_at: dict[int, int] = field(init=False, factory=dict)
-    """When each child went away that took part, in nanoseconds since 1970."""
+    """When each previously admitted replica went offline, in nanoseconds since the Unix epoch."""
     moment: int = field(init=False, default=0)
-    """Counts the changes that a copy missed, or may have missed. An inspection that began earlier does not know of the
-    change."""
+    """A sequence number of the changes that a replica missed or may have missed.
+
+    An inspection that started at a lower number does not reflect the change.
+    """
     inodes: Inodes[InodeState] = field(init=False, factory=lambda: Inodes(InodeState))
     under_way: set[UnderWay] = field(init=False, factory=set)
-    """Changes with a transaction of their own, until the last step of that is done."""
+    """Changes that have their own transaction, until its last step completes."""
     announcing: dict[Gfid, set[UnderWay]] = field(init=False, factory=dict)
-    """By directory, the transactions of this client that have sent their pre-op, and not their post-op."""
+    """This client's transactions that have sent their pre-op but not their post-op, by directory."""
     forgotten: frozenset[int] = field(init=False, default=NOBODY)
-    """Copies that the spec leaves out, and that a person has taken out for good since this program has started."""
+    """Replicas missing from the spec that the operator has permanently removed since this process started."""
     told_of_moves: bool = field(init=False, default=False)
-    """The log has said that a listing may lack directories until a heal."""
+    """Whether the warning that listings may lack directories until a heal has been logged."""
     skipped_mounts: set[tuple[Gfid, bytes, int]] = field(init=False, factory=set)
     """The mount points inside bricks that have been logged, as directory, name and child."""
     parted: set[Gfid] = field(init=False, factory=set)
-    """Long files that a person has renamed on some copies, so that they have several names. They cannot be written
-    until a heal has made a file of its own for each name."""
+    """Large files that have several names because they were renamed out of band on some replicas.
+
+    They cannot be written until a heal has created a separate file for each name.
+    """
     saved_anew: set[Gfid] = field(init=False, factory=set)
-    """Files that a person has saved anew on a copy, or put on several. A heal or a lookup has given them one gfid, and
-    has not compared the copies yet."""
+    """Files that were replaced out of band on one replica, or placed on several.
+
+    A heal or lookup has given their copies one gfid but has not yet compared them.
+    """
     unverified: dict[Gfid, int] = field(init=False, factory=dict)
     """The sizes of the files that were seen with `Record.unverified`. Each is compared before it is changed."""
     _owners: Iterator[int] = field(init=False, factory=lambda: itertools.count(1))
@@ -204,7 +214,7 @@ class Copies:
         self.index = {child: number for number, child in enumerate(self.children)}
         self.departures = [0] * len(self.children)
 
-    # --- the children ------------------------------------------------------------------------------------------------
+    # --- replicas ----------------------------------------------------------------------------------------------------
 
     def children_up(self) -> list[Translator]:
         if len(self.up) == len(self.children):
@@ -212,15 +222,15 @@ class Copies:
         return [self.children[child] for child in sorted(self.up)]
 
     def first_up(self) -> Translator:
-        """The first child that is up. ENOTCONN: none is."""
+        """Return the first online child. Raise ENOTCONN if there is none."""
         if not self.up:
             raise fail(errno.ENOTCONN, f"{self.name}: no child is up")
         return self.children[min(self.up)]
 
     def turned(self, child: int, up: bool) -> None:
-        """A child begins or ceases to take part."""
+        """Record that a replica went online or offline."""
         for change in self.under_way:
-            change.live.discard(child)  # it has dropped the locks of the change
+            change.live.discard(child)  # it no longer holds the change's locks
         if up:
             self.up.add(child)
         else:
@@ -228,7 +238,7 @@ class Copies:
 
     @property
     def left_out(self) -> frozenset[int]:
-        """Copies that belong to this afr and are not in the spec. They miss every change."""
+        """Members of this afr that are missing from the spec. They miss every change."""
         return frozenset(range(len(self.children), len(self.keys.pending))) - self.forgotten
 
     def name_of(self, copy: int) -> str:
@@ -238,42 +248,44 @@ class Copies:
 
     @property
     def names(self) -> list[str]:
-        """The names of all copies. Those that the spec leaves out are last."""
+        """The names of all replicas, with those missing from the spec last."""
         return [self.name_of(copy) for copy in range(len(self.keys.pending))]
 
     def quorum_reply(self, outcomes: Sequence[Outcome[R]]) -> R:
-        """The reply of the first child that succeeded, if a quorum succeeded. Otherwise their error is raised."""
+        """Return the first successful reply if a quorum succeeded; otherwise raise the combined error."""
         replies = {self.index[o.child]: o.value for o in outcomes if o.value is not None}
         if not self.quorum.met(replies):
             raise combined_error(outcomes)
         return replies[min(replies)]
 
-    # --- what is known of an object's copies -------------------------------------------------------------------------
+    # --- cached object state -----------------------------------------------------------------------------------------
 
     def known_readable(self, gfid: Gfid) -> frozenset[int]:
-        """The copies that are known to be good. Empty if the children must be asked first."""
+        """Return the replicas known to have a good copy. Empty if the object must be inspected first."""
         state = self.inodes.known(gfid)
         return state.readable if state is not None and state.generation == self.generation else NOBODY
 
     def last_readable(self, gfid: Gfid) -> frozenset[int]:
-        """The copies that were good when the object was last inspected, even if it was being changed or had marks then.
-        A copy that was not good may have been healed since, so this is not enough for the next read."""
+        """Return the replicas that were good at the last inspection, even if the object was dirty then.
+
+        A stale copy may have been healed since, so this is not sufficient for the next read.
+        """
         state = self.inodes.known(gfid)
         valid = state is not None and state.generation in (self.generation, NO_GENERATION)
         return state.readable if state is not None and valid else frozenset()
 
     def stand_ins(self, gfid: Gfid) -> frozenset[int]:
-        """The copies that are to hold no bytes of this object, as far as this client has heard."""
+        """Return the object's arbiters, as far as this client knows."""
         state = self.inodes.known(gfid)
         return NOBODY if state is None else state.stand_ins
 
     def all_good(self, gfid: Gfid) -> bool:
-        """Is it known that no copy that is up has missed anything, and that none awaits a comparison?"""
+        """Return whether all online replicas are known to be current and no comparison is pending."""
         state = None if gfid in self.unverified else self.inodes.known(gfid)
         return state is not None and state.generation == self.generation and self._are_all(state)
 
     def all_good_at_last(self, gfid: Gfid) -> bool:
-        """The same, as far as `last_readable` tells."""
+        """Return whether all online replicas were current at the last inspection (see `last_readable`)."""
         state = self.inodes.known(gfid)
         return state is not None and state.generation in (self.generation, NO_GENERATION) and self._are_all(state)
 
@@ -281,8 +293,7 @@ class Copies:
         return (state.readable | state.witnesses if state.witnesses else state.readable) == self.up
 
     def missed(self, gfid: Gfid, children: Collection[int]) -> None:
-        """These copies have just missed a change: do not read them from now on. If no good copy is left, the next read
-        asks all children."""
+        """Stop reading from replicas that just missed a change. If none is left, the next read inspects all."""
         if children:
             state = self._changed(gfid)
             state.readable -= frozenset(children)
@@ -291,7 +302,7 @@ class Copies:
                 state.generation = NO_GENERATION
 
     def ask_again(self, gfid: Gfid) -> None:
-        """The outcome of a change is unknown: the next read asks the children first."""
+        """Force an inspection before the next read, as after a change with an unknown outcome."""
         self._changed(gfid).generation = NO_GENERATION
 
     def _changed(self, gfid: Gfid) -> InodeState:
@@ -300,12 +311,12 @@ class Copies:
         state.changed_at = self.moment
         return state
 
-    # --- calls of the afr's own --------------------------------------------------------------------------------------
+    # --- internal calls ----------------------------------------------------------------------------------------------
 
     def new_lock_owner(self) -> bytes:
-        """A lock owner that differs from all others, of this process and of other ones."""
+        """Return a lock owner that is unique across this and other processes."""
         return self.owner_salt + next(self._owners).to_bytes(8, "big")
 
     def own_call(self) -> Call:
-        """A call of the afr's own, not of an application."""
+        """Return a new internal call, as opposed to one made for an application."""
         return Call(pid=HEALER_PID, lk_owner=self.new_lock_owner())

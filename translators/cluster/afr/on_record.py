@@ -1,6 +1,7 @@
-"""The record of missed changes, as an afr uses it: which names each copy missed, and which object stood there before.
+"""Access to the change journal, which lists the entries each replica missed and their pre-images.
 
-The children that have a change store the record of the copies that missed it. graph/missed.py says how it travels.
+The replicas that applied a change store the journal entries for those that missed it. A replica whose journal is being
+consulted is called a witness here. `volgraph.graph.missed` defines the encoding.
 """
 
 from __future__ import annotations
@@ -53,27 +54,25 @@ from .replica_set import ReplicaSet
 from .verdict import Copy, combined_error, later_than_accusers, stamp_rules_out_edit
 
 LONG = 1000
-"""The greatest number of names that one xattrop may delete from the record. More would keep other callers of the brick
-waiting."""
+"""The maximum number of journal entries that one xattrop may delete. More would stall the brick's other callers."""
 NO_RECORD = (errno.ENODATA, errno.EOPNOTSUPP, *ABSENT)
-"""With these errors a child says that it keeps no record."""
+"""The errnos that mean a child keeps no journal."""
 
 OnRecord = dict[bytes, dict[int, Stood]]
-"""By name and copy, the object that stood there before the copy missed a change. The name `b""` is for the contents of
-a file."""
+"""Pre-images by name and replica. The name `b""` stands for the contents of a file."""
 
 
 About: TypeAlias = tuple[Missed, Sequence[int]]
-"""An entry of the record, with the children that it is about."""
+"""A journal entry and the replicas it applies to."""
 
 
 async def missed_by_copies(afr: ReplicaSet, call: Call, gfid: Gfid) -> OnRecord:
-    """The record of one object, joined from all children that are up."""
+    """Return an object's journal, merged from all online replicas."""
     return _joined(await _told(afr, call, gfid, read_record))
 
 
 async def first_missed(afr: ReplicaSet, call: Call, gfid: Gfid) -> OnRecord:
-    """The same, of some names only: one page of each record."""
+    """Like `missed_by_copies`, but read only the first page of each journal."""
     return _joined(await _told(afr, call, gfid, partial(_page, after=None)))
 
 
@@ -89,8 +88,11 @@ def _joined(told: Sequence[About]) -> OnRecord:
 async def _told(
     afr: ReplicaSet, call: Call, gfid: Gfid, read: Callable[[Translator, Call, Gfid], Awaitable[list[Missed]]]
 ) -> list[About]:
-    """What the children that are up have on record. One that goes away meanwhile is left out, as if it had gone before:
-    a caller who lists a directory need not hear of it."""
+    """Read the journal entries of all online replicas.
+
+    A replica that goes offline meanwhile is skipped while a quorum remains, so that a directory listing does not fail
+    because of it.
+    """
     found = list[About]()
     for witness in sorted(afr.copies.up):
         try:
@@ -103,7 +105,7 @@ async def _told(
 
 
 async def missed_at(afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes) -> Mapping[int, Stood]:
-    """The record of one name of a directory: by copy, the object that stood there."""
+    """Return the journaled pre-images of one directory entry, by replica."""
     before = Missed(name[:-1] + bytes((name[-1] - 1,)) + b"\xff" * (NAME_BYTES_MAX - len(name)), EVERY_COPY, NOTHING)
 
     async def read(node: Translator, call: Call, gfid: Gfid) -> list[Missed]:
@@ -149,9 +151,11 @@ async def is_as_left(afr: ReplicaSet, child: int, copies: Mapping[int, Copy], st
 
 
 async def is_what_it_missed(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stood) -> bool:
-    """Does a copy still hold what is on record of a name? The volume may have changed the contents of a file there
-    since. Then the record of the file itself tells what they were when it was removed; or the copy says that a heal has
-    made it."""
+    """Return whether a replica still holds the journaled pre-image of a directory entry.
+
+    The volume may have changed the file's contents on that replica since. In that case the file's own journal entry
+    gives its state at removal, or the copy is flagged as created by a heal.
+    """
     if await _is_unedited(afr, child, iatt, stood):
         return True
     if stood == LACKED:
@@ -164,7 +168,7 @@ async def is_what_it_missed(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stoo
 
 
 async def was_removed(afr: ReplicaSet, child: int, iatt: Iatt) -> bool:
-    """For a file that no other copy has: does this copy hold what the record says it held when the file was removed?"""
+    """Return whether a file that no other replica has still matches its journaled state at removal."""
     at_last = (await missed_by_copies(afr, afr.copies.own_call(), iatt.gfid)).get(b"", {}).get(child)
     return at_last is not None and at_last != UNKNOWN and await afr.clocks.is_still(child, iatt, at_last)
 
@@ -178,8 +182,10 @@ async def _is_as_made(afr: ReplicaSet, child: int, gfid: Gfid) -> bool:
 async def missed_nothing_at(
     afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes, children: Collection[int]
 ) -> frozenset[int]:
-    """The `children` whose record lists names that they missed in a directory, but not this one. For a copy that is
-    being filled the record does not list all."""
+    """Return those of `children` that have journal entries in this directory but missed nothing at `name`.
+
+    Resyncing replicas are excluded, because the journal does not list everything they lack.
+    """
     missed, named = await missed_at(afr, call, gfid, name), set[int]()
     unchanged = frozenset(child for child in children if missed.get(child, LACKED) == LACKED)
     for _, blamed in await _told(afr, call, gfid, partial(_page, after=None)) if unchanged else ():
@@ -188,8 +194,7 @@ async def missed_nothing_at(
 
 
 async def keeps_record(node: Translator, call: Call) -> bool:
-    """True if the node is a brick of ours. For a node with several bricks below it, that is so as far as can be
-    seen."""
+    """Return whether the node keeps a change journal, as volgraph bricks do. For a cluster this is best effort."""
     try:
         await node.getxattr(call.with_xdata({MISSED_KEY: page_of(ROOT_GFID)}), ROOT_LOC, MISSED_KEY)
     except OSError as error:
@@ -198,43 +203,44 @@ async def keeps_record(node: Translator, call: Call) -> bool:
 
 
 async def read_record(node: Translator, call: Call, gfid: Gfid) -> list[Missed]:
-    """What one child has on record of an object."""
+    """Return all journal entries that one child stores for an object."""
     entries: list[Missed] = []
     while page := await _page(node, call, gfid, entries[-1] if entries else None):
         if entries and page[-1].name <= entries[-1].name:
-            break  # a faulty peer sends the same page again
+            break  # a faulty peer repeated a page
         entries += page
     return entries
 
 
 async def _list(node: Translator, call: Call, gfid: Gfid) -> Loc:
-    """The directory in which a brick of GlusterFS lists the names of `gfid` that a copy has missed. ENOENT: there
-    is none."""
+    """Return the directory in which a GlusterFS brick indexes the missed entries of `gfid`, or raise ENOENT."""
     lists = Gfid((await node.getxattr(call, ROOT_LOC, ENTRY_CHANGES_KEY)).values[ENTRY_CHANGES_KEY])
     place = Loc(parent=lists, name=gfid.text.encode())
     try:
         return attrs.evolve(place, gfid=(await node.lookup(call, place)).iatt.gfid)
     except OSError as error:
-        if error.errno == errno.EPERM:  # a server of volgraph's first release, which keeps no such list
+        if error.errno == errno.EPERM:  # a server of volgraph's first release, which has no such index
             raise fail(errno.ENOENT, gfid.text) from error
         raise
 
 
 async def forget_list(node: Translator, call: Call, gfid: Gfid) -> None:
-    """On a brick of GlusterFS, delete the list of the names of `gfid` that a copy has missed. It is called when all
-    copies have all names. If the list stayed, the next heal would take these names for missed ones."""
+    """Delete a GlusterFS brick's index of the missed entries of `gfid`, once all replicas have all entries.
+
+    If the index remained, the next heal would treat those entries as missed.
+    """
     try:
         names = await _list(node, call, gfid)
         for entry in await entries_of(node, call, names.gfid):
             await node.unlink(call, Loc(parent=names.gfid, name=entry.name))
         await node.rmdir(call, names)
     except OSError as error:
-        if error.errno not in (*NO_RECORD, errno.EPERM):  # EPERM: a brick of ours, which keeps no such list
+        if error.errno not in (*NO_RECORD, errno.EPERM):  # EPERM: a volgraph brick, which has no such index
             raise
 
 
 async def _listed(node: Translator, call: Call, gfid: Gfid, name: bytes) -> list[Missed]:
-    """The names that a brick of GlusterFS lists. With `name`: only this one, if it is listed."""
+    """Return the missed entries in a GlusterFS brick's index; with `name`, only that entry if it is listed."""
     try:
         names = (await _list(node, call, gfid)).gfid
         if name:
@@ -259,12 +265,14 @@ async def _page(node: Translator, call: Call, gfid: Gfid, after: Missed | None, 
 
 
 async def _meant(afr: ReplicaSet, call: Call, gfid: Gfid, witness: int, entries: Sequence[Missed]) -> list[About]:
-    """Each entry of a witness, with the children that it is about. One that names no copy is about those that the
-    witness blames. With three copies the two good ones list the same names: if each meant all others, every copy would
-    count as outdated, and nothing could be healed.
+    """Pair each of a witness's journal entries with the replicas it applies to.
 
-    Such an entry does not say what stood at the name. It proves a removal only if the witness had all names of that
-    copy. One that the copy blames in turn may be a new brick, on which a program has found the name free.
+    An entry that names no replica applies to those that the witness blames. With three replicas the two good ones list
+    the same names, so if each entry applied to all others, every replica would count as stale and nothing could be
+    healed.
+
+    Such an entry has no pre-image. It proves a removal only if the witness had all of that replica's entries. A witness
+    that the replica blames in turn may be a new brick, on which a client found the name free.
     """
     about = {copy_tag(key): [child] for child, key in enumerate(afr.copies.keys.pending)}
     unnamed = [entry for entry in entries if entry.copy == EVERY_COPY]
@@ -276,7 +284,7 @@ async def _meant(afr: ReplicaSet, call: Call, gfid: Gfid, witness: int, entries:
 
 
 async def _says_it_lacks_names(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, witness: int) -> bool:
-    """Does this child blame the witness for names of the directory? True also if it is up and cannot tell."""
+    """Return whether `child` blames the witness for the directory's entries, or is online but cannot be read."""
     if child not in afr.copies.up:
         return False
     try:
@@ -287,7 +295,7 @@ async def _says_it_lacks_names(afr: ReplicaSet, call: Call, gfid: Gfid, child: i
 
 
 async def _blamed(afr: ReplicaSet, call: Call, gfid: Gfid, witness: int) -> list[int]:
-    """The children that a witness blames for changes of an object; all others if it does not have the object."""
+    """Return the replicas that a witness blames for an object, or all others if it lacks the object."""
     try:
         reply = await afr.children[witness].lookup(call.with_xdata(afr.copies.keys.asked), Loc(gfid))
     except OSError as error:
@@ -299,7 +307,7 @@ async def _blamed(afr: ReplicaSet, call: Call, gfid: Gfid, witness: int) -> list
 
 
 def told_again(afr: ReplicaSet, missed: OnRecord, copies: Collection[int]) -> list[Missed]:
-    """The entries about these copies, to be recorded on other children."""
+    """Return the journal entries for the given replicas, ready to be stored on other children."""
     return [
         Missed(name, copy_tag(afr.copies.keys.pending[child]), stood)
         for name, parts in missed.items()
@@ -309,7 +317,7 @@ def told_again(afr: ReplicaSet, missed: OnRecord, copies: Collection[int]) -> li
 
 
 async def forget(afr: ReplicaSet, call: Call, gfid: Gfid, copies: Iterable[int], witnesses: Iterable[int]) -> None:
-    """Delete the record about these copies of an object: they have been healed."""
+    """Delete an object's journal entries for replicas that have been healed."""
     nodes = [afr.children[witness] for witness in sorted(witnesses)]
     for child in copies:
         asking = call.with_xdata({MISSED_KEY: part_of(gfid, copy_tag(afr.copies.keys.pending[child]))})
@@ -330,9 +338,11 @@ async def owe_contents(
     witnesses: Iterable[int],
     kinds: Sequence[Kind] = (Kind.DATA, Kind.METADATA),
 ) -> None:
-    """Blame a copy for the contents of an object, and record that a person wrote what it holds. The heal compares the
-    contents, and keeps the person's under another name if they differ. Earlier entries are deleted, as they are about
-    something else."""
+    """Blame a replica for an object's contents, and journal its copy as written out of band.
+
+    The heal then compares the contents and saves a conflict copy if they differ. Earlier journal entries for the
+    replica no longer apply and are deleted.
+    """
     witnesses = sorted(set(witnesses) - {child})
     await forget(afr, call, gfid, [child], witnesses)
     blaming = call.with_xdata({MISSED_KEY: pack([Missed(b"", copy_tag(afr.copies.keys.pending[child]), NOTHING)])})

@@ -1,5 +1,4 @@
-"""Extended attributes that an afr keeps for itself: its changelog, and the ids of its children. Callers above can
-neither see nor change them."""
+"""Protection of afr's reserved xattrs (changelog and replica UUIDs), which callers can neither read nor change."""
 
 from __future__ import annotations
 
@@ -16,14 +15,14 @@ from .replica_set import ReplicaSet
 
 
 def without_own(keys: Keys, xdata: Xdata | None) -> Xdata | None:
-    """The xdata of a reply without the afr's own keys."""
+    """Return a reply's xdata without the reserved keys."""
     if xdata is None or keys.own.isdisjoint(xdata):
         return xdata
     return {name: value for name, value in xdata.items() if name not in keys.own}
 
 
 def hide_own(keys: Keys, reply: Xattrs) -> Xattrs:
-    """The reply to a getxattr without the afr's own keys."""
+    """Return a getxattr reply without the reserved keys."""
     if any(map(keys.owned, reply.values)):
         values = {name: value for name, value in reply.values.items() if not keys.owned(name)}
         return attrs.evolve(reply, values=values)
@@ -31,13 +30,13 @@ def hide_own(keys: Keys, reply: Xattrs) -> Xattrs:
 
 
 def refuse_hidden(keys: Keys, name: str | None) -> None:
-    """Raise ENODATA for a key that callers cannot read: an own key, or what a single brick keeps."""
+    """Raise ENODATA for a key that callers may not read: a reserved key, or one local to a single brick."""
     if name is not None and (keys.owned(name) or name.startswith("glusterfs.xattrop_") or name == LAST_EQUAL_KEY):
         raise fail(errno.ENODATA, name)
 
 
 def refuse_own(afr: ReplicaSet, names: Collection[str], code: int) -> None:
-    """Raise an error with this errno if a caller wants to change an own key."""
+    """Raise an error with errno `code` if any of `names` is a reserved key."""
     for name in names:
         if afr.copies.keys.owned(name):
             error = fail(code, name)

@@ -1,4 +1,4 @@
-"""The part of an afr that all others share: its copies, and the objects that say which copies may be used."""
+"""The replica set: the state and component interfaces that all parts of afr share."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from .settings import AfrSettings
 
 
 class Transactions(Protocol):
-    """The part of `changes.open_transactions` that reads and heals use."""
+    """The interface of the eager-lock manager that reads and heals use."""
 
     @property
     def any_open(self) -> bool: ...
@@ -39,7 +39,7 @@ class Transactions(Protocol):
 
 
 class Healer(Protocol):
-    """The part of the healer (`healing.crawl`) that reads and changes use."""
+    """The interface of the self-heal daemon that reads and writes use."""
 
     async def settle(self, directory: Gfid, name: bytes, frees: bool = False) -> bool: ...
     async def settle_place(self, parent: Gfid, directory: Gfid) -> bool: ...
@@ -55,7 +55,7 @@ class Healer(Protocol):
 
 
 class FilesInUse(Protocol):
-    """The part of `locks.open_files` that heals use."""
+    """The interface of the open-file table that heals use."""
 
     def in_conflict(self, gfid: Gfid) -> None: ...
     def is_written(self, gfid: Gfid) -> bool: ...
@@ -64,7 +64,7 @@ class FilesInUse(Protocol):
 
 
 class FillingCopies(Protocol):
-    """The part of `children.filling` that healer and advice use."""
+    """The interface of the resync tracker that the healer and the operator hints use."""
 
     @property
     def advice(self) -> str: ...
@@ -75,7 +75,7 @@ class FillingCopies(Protocol):
 
 @attrs.define(eq=False, repr=False, slots=False)  # see `AfrSettings`
 class ReplicaSet(AfrSettings):
-    """See `Afr`. The parts are made in `assembly`."""
+    """The shared state of `Afr`. `Assembly.start` creates the components."""
 
     copies: Copies = attrs.field(init=False, repr=False)
     behind: Behind = attrs.field(init=False, repr=False)
@@ -89,27 +89,26 @@ class ReplicaSet(AfrSettings):
     healer: Healer = attrs.field(init=False, repr=False)
     filling: FillingCopies = attrs.field(init=False, repr=False)
     changed: Callable[[], None] = attrs.field(init=False, repr=False)
-    """Must be called after each change, as a milestone is due then."""
+    """Must be called after each change, to schedule a new generation number."""
     mirrors_above: MirrorClients = attrs.field(init=False, factory=MirrorClients, repr=False)
     """The callers that are mirrors."""
     is_inner: bool = attrs.field(init=False, default=False, repr=False)
-    """A mirror has called this one, or the roots have its id. It may be behind a server, and offline."""
+    """Whether a mirror above has called this one or left its id on the roots. It may be remote and offline."""
     finishing: set[ReplyFuture[None]] = attrs.field(init=False, factory=set, repr=False)
-    """Work that goes on without a caller, such as changes whose callers were cancelled. Each future is settled at the
-    end of its work."""
+    """Background work, such as changes whose callers were cancelled. Each future settles when its work ends."""
 
     async def heal(self, gfid: Gfid | None = None, full: bool = False) -> HealReport:
-        """Heal one object, or all that have marks. `full`: heal all objects, marked or not."""
+        """Heal one object, or all with pending counters. With `full`, heal all objects regardless of counters."""
         raise NotImplementedError
 
     @property
     def may_heal(self) -> bool:
-        """True if enough children are up for a heal. There are three cases:
+        """Whether enough replicas are online to heal safely.
 
-        - All children are up: yes.
-        - A quorum is up, and any two quorums share a child: yes, unless a child is suspect. Each change was seen by a
-          quorum, so a child that is up knows of it. But what a suspect has lost, only all other children together know.
-        - Otherwise: no. A child that is down may know of a change that no other child has seen.
+        - With all replicas online, yes.
+        - With a quorum online, yes if any two quorums overlap and no replica is unclean. A quorum saw each change, so
+          some online replica knows of it. But only all other replicas together know what an unclean one lost.
+        - Otherwise no: an offline replica may have a change that no other has seen.
         """
         if len(self.copies.up) == len(self.children):
             return True
@@ -118,40 +117,42 @@ class ReplicaSet(AfrSettings):
 
     @cached_property
     def is_alone(self) -> bool:
-        """True if all changes of the copies go through this afr."""
+        """Whether all changes to the replicas go through this afr."""
         return reached_only_through(self)
 
     @cached_property
     def servers(self) -> Sequence[Translator]:
-        """The nodes below that reach a server, or that stand for one in a simulation."""
+        """The nodes below that connect to a server, or simulate one."""
         return [node for node in children_first(self) if node.remote or isinstance(node, Chaining)]
 
     @property
     def children_refuse_others(self) -> bool:
-        """Is each child a brick that refuses to replace another object than the caller expects?"""
+        """Whether every child refuses to replace an object other than the one the caller expects."""
         return all(child.refuses_others for child in self.children)
 
     @property
     def has_only_our_bricks(self) -> bool:
-        """All bricks are in this process, or behind servers of volgraph that are up."""
+        """Whether all bricks are in this process or behind connected volgraph servers."""
         servers = self.servers
         return not servers or all(getattr(node, "chains", False) for node in servers)
 
     @property
     def reaches_only_our_servers(self) -> bool:
-        """Some servers are up, and all of these are servers of volgraph."""
+        """Whether at least one server is up and all that are up are volgraph servers."""
         up = [node for node in self.servers if node.state is State.UP]
         return bool(up) and all(getattr(node, "chains", False) for node in up)
 
     @property
     def healing_domain(self) -> str:
-        """The lock domain in which healers exclude each other. Changes lock in the domain with this afr's name."""
+        """The lock domain in which healers exclude each other. Transactions use the afr's name as their domain."""
         return f"{self.name}:self-heal"
 
     @property
     def afrs_below(self) -> list[ReplicaSet]:
-        """The afrs below this one in the same graph, the lowest first. Those of a GlusterFS cluster are not among
-        them: there the marks of this one have other names."""
+        """The afrs below this one in the same graph, lowest first.
+
+        Those of a GlusterFS cluster are excluded, because this afr's keys have different names there.
+        """
         return [node for node in own_nodes(self) if isinstance(node, ReplicaSet) and node is not self]
 
     @property
@@ -161,7 +162,7 @@ class ReplicaSet(AfrSettings):
 
     @property
     def below_a_unify(self) -> bool:
-        """Then the namespace of the unify says what stands at a name."""
+        """Whether there is a unify above, whose namespace then decides which object a name refers to."""
         return any(hasattr(node, "namespace") for node in self._nodes_above())
 
     def _nodes_above(self) -> Iterator[Translator]:

@@ -1,4 +1,4 @@
-"""The options of an afr, with the checks that they fit its children."""
+"""The options of afr, and their validation against its children."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from .wanted_copies import WantedCopies
 SERVER_EACH = "give each copy a server of its own, or another volume of this one"
 
 
-@attrs.define(eq=False, repr=False, slots=False)  # with slots, a `cached_property` slows down every attribute
+@attrs.define(eq=False, repr=False, slots=False)  # with slots, a `cached_property` slows down all attributes
 class AfrSettings(Translator):
-    """See `Afr`."""
+    """The options of `Afr`."""
 
     quorum_type: str = option(
         kinds.one_of("none", "fixed", "auto"),
@@ -150,7 +150,7 @@ class AfrSettings(Translator):
     )
 
     def problems(self) -> Sequence[tuple[str | None, str, str]]:
-        """Options that do not fit the children: the option, what is wrong, and what to write."""
+        """Return (option, problem, hint) for each option that does not fit the children."""
         found: list[tuple[str | None, str, str]] = []
         count, names = len(self.children), [child.name for child in self.children]
         if self.quorum_type == "fixed" and self.quorum_count > count:
@@ -174,7 +174,7 @@ class AfrSettings(Translator):
         return found
 
     def _problems_of_stand_ins(self) -> Iterator[tuple[str | None, str, str]]:
-        """What keeps some children from having names without bytes."""
+        """Yield the problems with the arbiter options, `arbiter-count` and `replicate`."""
         count = len(self.children)
         foreign = bool(self.pending_names) or not self.known_children
         if self.arbiter_count and count < 3:
@@ -207,7 +207,7 @@ class AfrSettings(Translator):
         return WantedCopies.parse(self.replicate, len(self.children))
 
     def _twins(self) -> Iterator[tuple[str, str, str]]:
-        """The clients below different children that reach one volume of one server."""
+        """Yield the pairs of clients below different children that connect to the same volume of one server."""
         seen: dict[tuple[str, str], tuple[Translator, Translator]] = {}
         for child in self.children:
             for node in children_first(child):
@@ -219,18 +219,18 @@ class AfrSettings(Translator):
     def warnings(self) -> Sequence[str]:
         if len(self.children) == 1:
             return ["nothing is mirrored, as it has one copy only: name a second volume in its line subvolumes"]
-        # All programs of a machine reach the same disks of it, so only servers can be reached one without the other.
+        # All processes on a host see the same local disks, so only remote replicas can be partitioned.
         found = risks_of(self.asked_quorum) if any(node.remote for node in children_first(self)) else []
         for name in self.pending_names or [child.name for child in self.children]:
             if parse_key(Field.PENDING.key(name)) != (name, Field.PENDING):
                 found.append(f"the replica name '{name}' ends like a key of afr: choose another name for a new mirror")
-        with suppress(ValueError):  # another line says what is wrong with the option
+        with suppress(ValueError):  # `problems` reports an invalid option
             found += filter(None, (why_it_misleads(pattern) for pattern, _ in self.wanted_copies.rules))
-            if self.wanted_copies.of(b"") == 1:  # this name fits no pattern but `*`
+            if self.wanted_copies.of(b"") == 1:  # the empty name matches only `*`
                 found.append("most files have one copy only, and are lost with its disk: option replicate says so")
         return found
 
     @property
     def asked_quorum(self) -> Quorum:
-        """How many children must take part, according to the options."""
+        """The quorum that the options specify."""
         return quorum_of(self.quorum_type, self.quorum_count, len(self.children))

@@ -1,4 +1,4 @@
-"""The decisions of replication, as pure functions of what the children answered. No fop is wound in this file."""
+"""Replication decisions as pure functions of the replicas' replies: quorum, blame, readable copies, heal direction."""
 
 from __future__ import annotations
 
@@ -26,8 +26,7 @@ CONTENTS_OF_OTHERS = (Kind.METADATA,)
 
 @frozen
 class Quorum:
-    """How many of the `children` must take part: at least `count`. With `tie_break`, exactly half of them is enough if
-    the first child is among them."""
+    """A quorum rule: at least `count` of the `children`, or with `tie_break` exactly half including the first."""
 
     children: int
     count: int
@@ -35,13 +34,12 @@ class Quorum:
 
     @property
     def overlaps(self) -> bool:
-        """True if any two quorums share a child. Then two clients that do not see each other's changes cannot both have
-        had a quorum."""
+        """Whether any two quorums share a replica, so that two partitioned clients cannot both have a quorum."""
         return 2 * self.count > self.children
 
     @property
     def majority(self) -> int | None:
-        """How many blaming copies outvote the copy that they blame. None if a single child may be a quorum."""
+        """The number of accusers needed to outvote a replica, or None if a single replica can be a quorum."""
         return self.count if self.count > 1 else None
 
     def met(self, present: Collection[int]) -> bool:
@@ -51,7 +49,7 @@ class Quorum:
 
 
 def quorum_of(kind: str, count: int, children: int) -> Quorum:
-    """The quorum that the options ask for. `kind` is none, fixed, auto, or "" (auto for more than two children)."""
+    """Return the quorum for the options. `kind` is none, fixed, auto, or "" (auto for more than two children)."""
     if kind == "":
         kind = "auto" if children > 2 else "none"
     if kind == "fixed":
@@ -62,7 +60,7 @@ def quorum_of(kind: str, count: int, children: int) -> Quorum:
 
 
 def risks_of(quorum: Quorum) -> list[str]:
-    """Warnings for people who choose this quorum for copies on servers. docs/promises.md says more."""
+    """Return warnings about using this quorum with remote replicas. See docs/promises.md."""
     if quorum.children < 2 or quorum.overlaps:
         return []
     most = quorum.children // 2 + 1
@@ -78,17 +76,17 @@ def risks_of(quorum: Quorum) -> list[str]:
 # --- errors ------------------------------------------------------------------------------------------------------
 
 _TELLING = (errno.EXDEV, errno.ENODATA, errno.ENOENT, errno.ESTALE, errno.ENOSPC)
-"""The errors that tell a caller most, the best first."""
+"""The most informative errnos, best first."""
 
 
 _NAMES_DO_NOT_FIT = frozenset(
     (errno.ENOENT, errno.ESTALE, errno.EEXIST, errno.ENOTDIR, errno.EISDIR, errno.ENOTEMPTY, errno.EINVAL)
 )
-"""The errors of a brick that has refused a change because of what stands at the names. It has changed nothing."""
+"""The errnos with which a brick refuses an entry operation because of the existing entries, changing nothing."""
 
 
 def combined_error(outcomes: Collection[Outcome[Any]]) -> OSError:
-    """One error in place of several: the first that `_TELLING` lists, else the last that is not ENOTCONN."""
+    """Pick one error to report: the best according to `_TELLING`, else the last that is not ENOTCONN."""
     errors = [outcome.error for outcome in outcomes if outcome.error is not None]
     for code in _TELLING:
         for error in errors:
@@ -101,7 +99,7 @@ def combined_error(outcomes: Collection[Outcome[Any]]) -> OSError:
 
 
 def _naming_full(outcomes: Collection[Outcome[Any]]) -> OSError:
-    """ENOSPC, with the names of all children that are full."""
+    """Return an ENOSPC error that names all full replicas."""
     full = [outcome for outcome in outcomes if outcome.errno == errno.ENOSPC]
     error = fail(errno.ENOSPC, ", ".join(outcome.child.name for outcome in full))
     unknown = any(outcome.error is not None and is_outcome_unknown(outcome.error) for outcome in full)
@@ -110,7 +108,7 @@ def _naming_full(outcomes: Collection[Outcome[Any]]) -> OSError:
 
 @contextmanager
 def naming_full_copy(name: str) -> Iterator[None]:
-    """Calls of one copy: if its disk is full, the error says which copy that is. Its own error names only a path."""
+    """Make ENOSPC and EDQUOT errors in the block name the replica instead of a path."""
     try:
         yield
     except OSError as error:
@@ -120,11 +118,10 @@ def naming_full_copy(name: str) -> Iterator[None]:
 
 
 def symmetric_error(outcomes: Collection[Outcome[Any]]) -> OSError | None:
-    """The error, if all children failed alike, and none with an unknown outcome. Then the copies are still alike.
-    Otherwise None.
+    """Return the common error if all replicas failed alike with a known outcome, else None.
 
-    Different errors about names count as alike. While another client fills a folder, one brick may refuse to replace it
-    with ESTALE, and another one with ENOTEMPTY.
+    After such a failure the replicas are still identical. Different errnos in `_NAMES_DO_NOT_FIT` count as alike: while
+    another client fills a directory, one brick may refuse to replace it with ESTALE and another with ENOTEMPTY.
     """
     errors = [outcome.error for outcome in outcomes if outcome.error is not None]
     codes = {error.errno for error in errors}
@@ -140,21 +137,21 @@ def symmetric_error(outcomes: Collection[Outcome[Any]]) -> OSError | None:
 
 @frozen
 class Verdict:
-    """The result of a fop that was wound to several children.
+    """The result of a fop sent to several replicas.
 
-    After an error there are two cases. With `outcome_unknown`, the copies may differ. Otherwise they are alike.
+    After an error the replicas may differ if `outcome_unknown` is set, and are identical otherwise.
     """
 
     succeeded: frozenset[int]
     blame: frozenset[int]
-    """The children that missed the change. The marks against them go to the children that `succeeded`."""
+    """The replicas that missed the change. The blame is stored on those that `succeeded`."""
     error: OSError | None = None
-    """None: the fop succeeded."""
+    """None if the fop succeeded."""
     outcome_unknown: bool = False
 
 
 def unanimous(outcomes: Collection[Outcome[Any]]) -> bool:
-    """True if the fop succeeded on all children with the same result. Then there is nothing to judge."""
+    """Return whether the fop succeeded with the same result on all replicas, which makes `judge` unnecessary."""
     results: set[object] = set()
     for outcome in outcomes:
         if outcome.error is not None:
@@ -174,15 +171,17 @@ def judge(
     witnesses: frozenset[int] = NOBODY,
     stand_ins: frozenset[int] = NOBODY,
 ) -> Verdict:
-    """Decide on the outcomes of a fop. `outcomes` has only the children that got the fop. `good_before` are the copies
-    that were good when it began. The `stand_ins` need no bytes, and so miss none. Those that are up are `witnesses`:
-    they count towards the quorum.
+    """Decide whether a fop succeeded and which replicas to blame.
 
-    1. All failed alike, a good copy among them: it is an error, and the copies are alike.
-    2. Fewer than a quorum succeeded: it is an error with an unknown outcome.
-    3. No good copy succeeded: the same. The change exists only on copies that a heal will overwrite, so a success would
-       be taken back later.
-    4. Otherwise it is a success. All children that did not succeed are blamed.
+    `outcomes` covers only the replicas that were sent the fop. `good_before` are those that were good when it started.
+    `stand_ins` are arbiters, which need no data and so miss none. `witnesses` are the online arbiters, which count
+    towards the quorum.
+
+    1. All failed alike, including a good replica: an error, and the replicas are still identical.
+    2. Fewer than a quorum succeeded: an error with an unknown outcome.
+    3. No good replica succeeded: also an unknown outcome. The change exists only on replicas that a heal will
+       overwrite, so an acknowledged change would later be undone.
+    4. Otherwise success, and every replica that did not succeed is blamed.
     """
     succeeded = frozenset(child for child, outcome in outcomes.items() if outcome.ok)
     if symmetric_error(outcomes.values()) is not None and not outcomes.keys().isdisjoint(good_before):
@@ -201,14 +200,13 @@ def judge(
 
 
 def _refusal(outcomes: Mapping[int, Outcome[Any]], good_before: Collection[int]) -> OSError:
-    """The error of the good copies. Errors of stale copies do not count: a name may be missing only there."""
+    """Return the error of the good replicas. Stale replicas are ignored, since only they may lack an entry."""
     failed = [outcomes[child] for child in good_before if child in outcomes and not outcomes[child].ok]
     return combined_error(failed) if failed else fail(errno.ENOTCONN, "below quorum")
 
 
 def shortest_fails(outcomes: Mapping[int, Outcome[Any]]) -> None:
-    """Make each write that was shorter than the longest one an error: that child has missed a part. A disk writes short
-    when it is full, so the error is ENOSPC."""
+    """Turn each write that is shorter than the longest into ENOSPC, since short writes come from a full disk."""
     counts = {child: outcome.value.count for child, outcome in outcomes.items() if isinstance(outcome.value, Written)}
     most = max(counts.values(), default=0)
     for child, count in counts.items():
@@ -218,13 +216,13 @@ def shortest_fails(outcomes: Mapping[int, Outcome[Any]]) -> None:
 
 
 def strangers_fail(outcomes: Mapping[int, Outcome[Any]], good_before: Collection[int], new: Gfid | None) -> None:
-    """Make a change of names an error on each child where it ended with another object than on the good copies.
+    """Fail an entry operation on each replica where it yielded a different object than on the good replicas.
 
-    This happens where a copy has missed something. A rename moves the object that it finds at the name, and `create`
-    without O_EXCL opens that object. Where it finds none, `create` makes `new`.
+    This happens on a stale replica: a rename moves whatever object it finds at the name, and `create` without O_EXCL
+    opens it. Where the name is free, `create` creates `new`.
 
-    If some good copies had an object there and others made `new`, the older object is right. If good copies had two
-    different objects, none is known to be right, and all fail.
+    If some good replicas had an existing object and others created `new`, the existing object wins. If good replicas
+    had two different objects, neither is known to be right and all fail.
     """
     ended_with = {
         child: outcome.value.iatt.gfid
@@ -239,33 +237,36 @@ def strangers_fail(outcomes: Mapping[int, Outcome[Any]], good_before: Collection
             outcomes[child].error = fail(errno.EIO, "another object stands at this name")
 
 
-# --- which copies may be read ------------------------------------------------------------------------------------
+# --- readable copies ---------------------------------------------------------------------------------------------
 
 
 @define
 class Copy:
-    """One copy of an object, as the child described it."""
+    """The attributes and changelog of one replica's copy of an object."""
 
     iatt: Iatt
     record: Record
 
 
 def contents_of(iatt: Iatt) -> tuple[Kind, ...]:
-    """The kinds of changes that an object of this type can miss."""
+    """Return the kinds of change that apply to an object of this type."""
     if iatt.is_dir:
         return CONTENTS_OF_DIRECTORY
     return CONTENTS_OF_FILE if iatt.is_file else CONTENTS_OF_OTHERS
 
 
 def accusers(copies: Mapping[int, Copy], child: int) -> frozenset[int]:
-    """The copies that blame this one for the bytes of a file, and hold bytes themselves."""
+    """Return the other data-holding replicas that blame `child` for a file's data."""
     blaming = frozenset(other for other, copy in copies.items() if copy.record.pending[child][Kind.DATA])
     return blaming - {child} - stand_ins(copies) if blaming else NOBODY
 
 
 def later_than_accusers(copies: Mapping[int, Copy]) -> frozenset[int]:
-    """The whole copies of a file that are blamed, blame none, and were written after all their `accusers`. A time was
-    set back, or a person has edited the blamed copy, or has restored one that blames it."""
+    """Return the complete copies of a file that are blamed, blame nobody, and are newer than all their `accusers`.
+
+    This means that an mtime was set back, the blamed copy was edited out of band, or an accuser was restored from a
+    backup.
+    """
     later = NOBODY
     for child, copy in copies.items():
         if copy.iatt.is_file and copy.iatt.size and not copy.record.accuses and not any(copy.record.incomplete):
@@ -299,8 +300,10 @@ def with_agreed_drift(xdata: Xdata | None, outcomes: Iterable[Outcome[Any]]) -> 
 
 
 def stand_ins(copies: Mapping[int, Copy]) -> frozenset[int]:
-    """The copies of a file that are to hold no bytes, if any copy says so. One that has missed bytes may also have
-    missed that this was changed."""
+    """Return a file's arbiters: the replicas that any copy records as such.
+
+    Copies that missed data are ignored if there are others, because they may also have missed a change of arbiters.
+    """
     said = {child: copy.record.stand_ins for child, copy in copies.items() if copy.iatt.is_file}
     if not any(said.values()):
         return NOBODY
@@ -309,13 +312,13 @@ def stand_ins(copies: Mapping[int, Copy]) -> frozenset[int]:
 
 
 def readable(copies: Mapping[int, Copy], kinds: Sequence[Kind] = ()) -> frozenset[int]:
-    """The complete copies that no copy blames; with `kinds`, those not blamed for these kinds of changes. Empty: no
-    copy is known to be good (split-brain, or only a part of the file is here).
+    """Return the complete copies that nobody blames, optionally for the given `kinds` only.
 
-    Stand-ins are left out for every kind: their attributes tell no size.
+    An empty result means that no copy is known to be good: split-brain, or only partial copies are online. Arbiters are
+    excluded for every kind, because their attributes lack the size.
 
-    Directories are an exception. If each copy lacks names that another one has, all are readable, and each name is
-    judged by itself.
+    Directories are an exception. If each replica lacks entries that another has, blame for entries is ignored and each
+    entry is decided separately.
     """
     good = unblamed(copies, kinds) - stand_ins(copies)
     if not good and any(copy.iatt.is_dir for copy in copies.values()):
@@ -324,7 +327,7 @@ def readable(copies: Mapping[int, Copy], kinds: Sequence[Kind] = ()) -> frozense
 
 
 def unblamed(copies: Mapping[int, Copy], kinds: Sequence[Kind] = ()) -> frozenset[int]:
-    """The copies that have missed nothing, as far as any copy says."""
+    """Return the copies that have missed nothing according to any changelog."""
     good = set(copies)
     for witness, copy in copies.items():
         if copy.record.marked:
@@ -338,15 +341,18 @@ def unblamed(copies: Mapping[int, Copy], kinds: Sequence[Kind] = ()) -> frozense
 def certain(
     good: Mapping[int, Copy], changing: bool, quorum: Quorum, witnesses: frozenset[int] = NOBODY
 ) -> frozenset[int]:
-    """The copies that strict reads may use. There are some only if a quorum of copies is good, all of them are alike,
-    and no change is under way. Then every other strict reader gets the same answer. Good stand-ins are `witnesses`."""
+    """Return the copies that strict reads may use.
+
+    The result is empty unless a quorum is good, all good copies are alike and no change is in flight. Every other
+    strict reader then gets the same answer. `witnesses` are the good arbiters, which count towards the quorum.
+    """
     iatts = [copy.iatt for copy in good.values()]
     alike = not conflict(iatts) and len({iatt.size for iatt in iatts if iatt.is_file}) <= 1
     return frozenset(good) if alike and not changing and quorum.met(good.keys() | witnesses) else frozenset()
 
 
 def conflict(iatts: Collection[Iatt]) -> str:
-    """Why these cannot be copies of one object; "" if they can."""
+    """Return why these cannot be copies of one object, or "" if they can."""
     if len(iatts) < 2:
         return ""
     if len({iatt.gfid for iatt in iatts}) > 1:
@@ -357,13 +363,16 @@ def conflict(iatts: Collection[Iatt]) -> str:
 
 
 def weight(children: Collection[int]) -> tuple[int, int]:
-    """For comparing groups of copies that disagree: the larger group wins; of equal ones, that with the first child."""
+    """Return a sort key for disagreeing groups of replicas: the larger group wins, then the lowest child index."""
     return len(children), -min(children, default=0)
 
 
 def knowing(copies: Mapping[int, Copy], majority: int | None) -> frozenset[int]:
-    """The copies that know in which directory an object is: they missed no move that others saw. `copies` holds the
-    marks for missed moves. Empty if there are no such marks, or if the copies blame each other."""
+    """Return the replicas that know an object's parent directory, having missed no rename that others saw.
+
+    `copies` holds the counters for missed renames. The result is empty if none are set or the replicas blame each
+    other.
+    """
     if not any(copy.record.marked for copy in copies.values()):
         return frozenset()
     found = direction(copies, Kind.METADATA, majority)
@@ -377,20 +386,21 @@ def standing(
     majority: int | None,
     took_part: Collection[int] = (),
 ) -> tuple[Gfid | None, frozenset[int]]:
-    """Decide which object stands at a name, in a directory of which no copy is known to be right.
+    """Decide which object a name refers to, in a directory with no authoritative replica.
 
-    `found` is what each voter has at the name. `copies` holds, for each object found, its copies under any name, with
-    the marks for missed moves. A copy that is not in there has no say about the object. Returns the object (None:
-    nothing stands there), and the voters that are right about it.
+    `found` maps each voter to its object at the name. `copies` maps each of those objects to its copies under any name,
+    with their counters for missed renames; a replica not listed there has no vote on the object. Return the winning
+    gfid (None if the name is free) and the voters that are right about it.
 
-    An object that a voter has must not be lost. But a name can have only one object, and an object only one place:
+    No voter's object may be lost, but a name has only one object and an object only one location:
 
-    1. The marks say that one of the objects is rightly here: it stands here.
-    2. The marks say of all of them that they were moved away: nothing stands here.
-    3. Otherwise it is the object that most voters have here; but nothing, if more voters have that object elsewhere.
+    1. If the counters show that one of the objects belongs here, it wins.
+    2. If they show that all of the objects were moved away, the name is free.
+    3. Otherwise the object that most voters have here wins, unless more voters have it elsewhere, in which case the
+       name is free.
 
-    Of groups of equal size, the one with the first child decides. The voters that `took_part` in the change count
-    first: the others were away, so clients may have seen the result and built on it.
+    Ties go to the group with the lowest child index. Voters that `took_part` in the change count first: the others were
+    offline, so clients may have seen the result and built on it.
     """
 
     def say(group: frozenset[int]) -> tuple[tuple[int, int], ...]:
@@ -415,30 +425,30 @@ def standing(
     return gfid, holders[gfid]
 
 
-# --- which copy heals which --------------------------------------------------------------------------------------
+# --- heal direction ----------------------------------------------------------------------------------------------
 
 
 @frozen
 class Direction:
-    """Which copies are healed from which, for one kind of change."""
+    """The sources and sinks of a heal, for one kind of change."""
 
     sources: frozenset[int]
-    """The good copies."""
+    """The replicas with a good copy."""
     sinks: frozenset[int]
-    """The copies to be healed from them."""
+    """The replicas to heal from the sources."""
     split: bool = False
-    """No copy is known to be right: split-brain."""
+    """Split-brain: no copy is known to be right."""
 
 
 def direction(copies: Mapping[int, Copy], kind: Kind, majority: int | None) -> Direction:
-    """Decide from the marks which copies are right. `majority` is `Quorum.majority`.
+    """Choose sources and sinks from the changelogs. `majority` is `Quorum.majority`.
 
-    A copy that blames itself cannot blame others. One that has only a part of the file, or is to hold no bytes, is
-    never right about these, but what it says of others counts. Then there are three cases:
+    A copy that blames itself cannot blame others. A partial copy or an arbiter is never a data source, but its blame of
+    others counts.
 
-    1. Some copies are blamed by no other copy: they are right.
-    2. All are blamed, and there is a `majority`: a copy that so many others blame is outvoted. The rest is right if
-       only outvoted copies blame it.
+    1. If some copies are not blamed by any other, they are the sources.
+    2. If all are blamed and there is a `majority`, a copy with that many accusers is outvoted. The rest are sources if
+       only outvoted copies blame them.
     3. Otherwise it is split-brain.
     """
     members = frozenset(copies)
@@ -460,8 +470,10 @@ def direction(copies: Mapping[int, Copy], kind: Kind, majority: int | None) -> D
 
 
 def witnessed(copies: Mapping[int, Copy], kind: Kind) -> dict[int, int]:
-    """By child, how many changes of unknown outcome it saw. If there are any, copies may differ though none is
-    blamed."""
+    """Return how many changes with an unknown outcome each replica saw.
+
+    If there are any, the copies may differ even though none is blamed.
+    """
     pending = {i: [counters[kind] for counters in copy.record.pending] for i, copy in copies.items()}
     others = {i: sum(counts) - counts[i] for i, counts in pending.items()}
     return {
@@ -473,12 +485,15 @@ def witnessed(copies: Mapping[int, Copy], kind: Kind) -> dict[int, int]:
 
 
 def taking_part(directory: Mapping[int, Copy]) -> frozenset[int]:
-    """The copies of a directory to which a change of names was announced."""
+    """Return the replicas of a directory that carry the pre-op of an entry operation."""
     return frozenset(child for child, copy in directory.items() if copy.record.dirty[Kind.ENTRY])
 
 
 def best_file(copies: Mapping[int, Copy], candidates: Collection[int]) -> int:
-    """Choose among copies of a file that are not blamed: the largest; of equal ones, the copy that saw most changes of
-    unknown outcome; then the first. Times are not compared, as wrong clocks of bricks must change nothing (I27)."""
+    """Choose a source among unblamed copies of a file.
+
+    Prefer the largest, then the one that saw the most changes with an unknown outcome, then the first. Timestamps are
+    not compared, because a wrong brick clock must not affect the result.
+    """
     seen = witnessed(copies, Kind.DATA)
     return max(candidates, key=lambda child: (copies[child].iatt.size, seen[child], -child))

@@ -1,11 +1,11 @@
-"""How many copies of a file hold its bytes: `option replicate *.pdf:3,*:2`.
+"""Per-file replica counts: the patterns of `option replicate *.pdf:3,*:2`.
 
-Every copy has every name. But only the first children of the spec, as many as the pattern says, hold the bytes of a
-file. The others are its *stand-ins*: they have the empty file, with its owner, mode and attributes. They vote and blame
-as every copy does, and are never read.
+Every replica has every directory entry, but only the first N children hold a file's data, where N comes from the
+matching pattern. The others are the file's arbiters (`stand_ins`): they store an empty file with the right owner, mode
+and attributes. They vote and blame like any replica, and are never read.
 
-The file itself says which copies are stand-ins (see `changelog`). So the pattern is asked only when a file is made or
-gets another name, and when all files are healed.
+Each file's changelog records its arbiters, so the patterns are consulted only when a file is created or gets another
+name, and during a heal of all files.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from ..file_names import fits
 from .changelog import NOBODY
 
 ANY_CASE = "any case"
-"""A mirror without this note was healed while capital letters made a difference: its files are looked at again."""
+"""Tags rules that were applied case-insensitively. The files of a mirror without the tag are checked again."""
 
 
 @frozen
 class WantedCopies:
     rules: tuple[tuple[str, int], ...]
-    """Patterns of names, each with a number of copies. The first one that fits counts."""
+    """Pairs of file name pattern and replica count. The first match applies."""
     children: int
     everywhere: bool = attrs.field(init=False)
-    """Does every copy hold every file?"""
+    """Whether every replica holds the data of every file."""
 
     @everywhere.default
     def _all_rules_want_all(self) -> bool:
@@ -38,7 +38,7 @@ class WantedCopies:
 
     @classmethod
     def parse(cls, text: str, children: int) -> WantedCopies:
-        """ValueError, which says what is wrong."""
+        """Parse the option value. Raise ValueError with a description of the problem if it is invalid."""
         rules = list[tuple[str, int]]()
         for rule in filter(None, map(str.strip, text.split(","))):
             pattern, _, number = rule.rpartition(":")
@@ -51,23 +51,24 @@ class WantedCopies:
 
     @property
     def numbers(self) -> frozenset[int]:
-        """How many copies a file may have."""
+        """The replica counts that a file can have."""
         return frozenset((self.children, *(number for _, number in self.rules)))
 
     def noted(self, copies: Sequence[str]) -> bytes:
-        """What the root of each copy notes once every file fits. Empty: every copy holds every file."""
+        """Return the value stored on each root once all files conform. Empty if every replica holds every file."""
         rules = ",".join(f"{pattern}:{number}" for pattern, number in self.rules)
         return b"" if self.everywhere else os.fsencode("\0".join([ANY_CASE, rules, *copies]))
 
     def of(self, name: bytes) -> int:
-        """How many copies of a file with this name are to hold its bytes. If no pattern fits: all."""
+        """Return how many replicas should hold the data of a file with this name; all if no pattern matches."""
         return next((number for pattern, number in self.rules if fits(name, pattern)), self.children)
 
     def stand_ins(self, name: bytes, up: Collection[int]) -> frozenset[int]:
-        """The copies of a new file that are to hold no bytes.
+        """Return the arbiters for a new file.
 
-        Who is up does not matter: a child that is away gets its copy when it is back. But if all those are away that
-        would hold the bytes, nobody could write the file. Then every copy holds them until the next heal of all files.
+        The choice normally ignores which replicas are online, since an offline one is healed when it returns. But if
+        all intended data replicas are offline, the file could not be written. It then gets no arbiters until the next
+        heal of all files.
         """
         number = self.of(name)
         return frozenset(range(number, self.children)) if any(child < number for child in up) else NOBODY

@@ -1,2 +1,1 @@
-"""How objects are changed on all copies: lock, announce the change, make it, blame the copies that missed it,
-unlock."""
+"""Write transactions: lock, pre-op, change, post-op with blame for replicas that missed it, and unlock."""

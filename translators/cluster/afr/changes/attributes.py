@@ -1,4 +1,4 @@
-"""How attributes are changed, including extended ones. Each change has a transaction of its own."""
+"""Metadata changes, including xattrs. Each runs in a transaction of its own."""
 
 from __future__ import annotations
 
@@ -28,8 +28,10 @@ T = TypeVar("T", Loc, Fd)
 
 @define(eq=False)
 class TimeChange(Change[R]):
-    """A change of the mtime. Size and mtime tell whether a person has edited a copy while it was away. So the old time
-    goes on record for the copies that miss the new one. Else a file that is removed later would come back from there.
+    """A change of the mtime, which journals the old attributes for the replicas that miss it.
+
+    Size and mtime are used to detect out-of-band edits on an offline replica. Without the journal entry the replica
+    would look edited, and a file removed later would be resurrected from it.
     """
 
     def note_missed(self) -> None:
@@ -52,7 +54,7 @@ async def change_attributes(
     *args: P.args,
     **_: P.kwargs,
 ) -> R:
-    """Change attributes of one object on all copies. EIO if no copy is known to be good."""
+    """Change the attributes of an object on all replicas. Raise EIO if no copy is known to be good."""
     there = await object_at(afr, call, target)
     if isinstance(there, Fd):
         await files.caught_up(there)
@@ -68,6 +70,6 @@ async def change_attributes(
 
 
 def dated(afr: ReplicaSet, new: NewAttributes) -> NewAttributes:
-    """Replace "now" by the present time. Otherwise each copy would set the time of its own clock."""
+    """Replace `NOW_NS` with the current time, so that replicas do not each use their own clock."""
     now = {name: afr.seams.clock.time_ns() for name in ("atime_ns", "mtime_ns") if getattr(new, name) == NOW_NS}
     return attrs.evolve(new, **now) if now else new

@@ -1,4 +1,4 @@
-"""One change of an object or of names, on all copies: wind the fop, and judge the answers."""
+"""A single change within a transaction: send the fop to all replicas, evaluate the replies and assign blame."""
 
 from __future__ import annotations
 
@@ -37,60 +37,60 @@ NOT_TOLD: Mapping[str, Stood] = {}
 
 @define(eq=False)
 class Change(Generic[R]):
-    """When its phases are done, `error` is None for success, and `done_on` are the good copies that have the change."""
+    """One fop in a transaction. Afterwards `error` is None on success, and `done_on` are the good replicas with it."""
 
     transaction: Transaction
     call: Call
     fop: Callable[..., Awaitable[R]]
     args: Sequence[Any]
-    """Those after the call. Every child gets the same."""
+    """The fop's arguments after the call, the same for every replica."""
     makes_object: bool = False
     asks: Xdata | None = None
-    """Questions for the children, besides those in the xdata of the call."""
+    """Extra xdata requests, in addition to those of the call."""
 
     generation: int = field(init=False)
-    """The value of `Copies.generation` when the fop was wound."""
+    """The membership epoch (`Copies.generation`) when the fop was sent."""
     done_on: frozenset[int] = field(init=False, default=frozenset())
     blame: frozenset[int] = field(init=False, default=frozenset())
-    """The children that missed the change."""
+    """The replicas that missed the change."""
     owed: frozenset[int] = field(init=False, default=frozenset())
-    """`blame`, and the copies that the spec leaves out."""
+    """`blame` plus the replicas missing from the spec."""
     error: OSError | None = field(init=False, default=None)
     over: bool = field(init=False, default=False)
-    """The last phase is done. Only for a change in an open transaction."""
+    """Whether the last phase is done. Used only in an open transaction."""
     _answers: Answers[R] = field(init=False)
     _outcomes: Sequence[Outcome[R]] | dict[int, Outcome[R]] = field(init=False, default=())
-    """By the index of the child. A list if every child has answered."""
+    """The outcomes by child index; a list if every child replied."""
     _reply: R | None = field(init=False, default=None)
 
     @property
     def reply(self) -> R:
-        """The reply for the caller. Raises the error if the change failed."""
+        """The reply for the caller. Raises the change's error if it failed."""
         if self.error is not None:
             raise self.error
         if self._reply is None and not self.call.attributes and self.transaction.kind is DATA:
-            self._reply = self._outcomes[min(self.done_on)].value  # without attributes all say the same
+            self._reply = self._outcomes[min(self.done_on)].value  # without attributes all are identical
         if self._reply is None:
             about = self.transaction.marked[0].gfid
             if self.transaction.kind is ENTRY and isinstance(any_reply := self.any_reply, (Made, Renamed)):
                 about = any_reply.iatt.gfid
             copies = self.transaction.afr.copies
-            telling = self.done_on - copies.stand_ins(about) or self.done_on  # the others do not know the size
+            telling = self.done_on - copies.stand_ins(about) or self.done_on  # arbiters do not know the size
             self._reply = self._outcomes[self.transaction.afr.choice.of(telling, about)].reply
         return self._reply
 
     def tell_from(self, copies: frozenset[int]) -> None:
-        """From now on only these copies may tell the reply."""
+        """Restrict the replicas whose reply may be returned to the caller."""
         self.done_on, self._reply = self.done_on & copies, None
 
     @property
     def behind(self) -> frozenset[int]:
-        """The copies that get the change only when a good copy has made it."""
+        """The stale replicas, which get the change only after a good replica has applied it."""
         return self.transaction.behind
 
     @property
     def any_reply(self) -> R:
-        """The reply of one of the good copies that have the change."""
+        """The reply of one of the good replicas that applied the change."""
         return self._outcomes[min(self.done_on)].reply
 
     def outcome_on(self, child: int) -> Outcome[R]:
@@ -98,18 +98,20 @@ class Change(Generic[R]):
 
     @property
     def object_is_new(self) -> bool:
-        """For a fop that makes an object: True if the change made it. `create` may have found an older one at the
-        name."""
+        """Whether a creating fop made a new object. `create` may instead have opened an existing one."""
         return bool(self.any_reply.iatt.gfid == self.call.asked("gfid-req"))  # type: ignore[attr-defined]
 
     def operate(self) -> Phases[None]:
-        """Wind the fop to all children that still take part, and judge the answers."""
+        """Send the fop to all participating replicas and evaluate the replies."""
         if not self.done_at_once():
             yield from self.judged()
 
     def done_at_once(self) -> bool:
-        """Wind the fop to all children that still take part. True: every copy has answered at once, and all did the
-        same. Then there is nothing to judge or to put on record. False: `judged` does the rest."""
+        """Send the fop to all participating replicas.
+
+        Return True if all replicas replied immediately and identically, which leaves nothing to evaluate or record.
+        Otherwise `judged` must be run.
+        """
         transaction = self.transaction
         self.generation = transaction.afr.copies.generation
         live, every = transaction.live, transaction.afr.children
@@ -120,11 +122,11 @@ class Change(Generic[R]):
         return answers.flawless and self._done_everywhere(answers.outcomes)
 
     def was_wound(self, generation: int, answers: Answers[R]) -> None:
-        """In place of `done_at_once`: the caller has wound the fop to every child, in this `generation`."""
+        """Adopt the replies to a fop that the caller sent to every child itself, in place of `done_at_once`."""
         self.generation, self._answers = generation, answers
 
     def judged(self) -> Phases[None]:
-        """Wait for the answers, and judge them."""
+        """Wait for the replies and evaluate them."""
         answers, transaction = self._answers, self.transaction
         if answers.ready:
             index = transaction.afr.copies.index
@@ -139,7 +141,7 @@ class Change(Generic[R]):
         yield from self._judge(outcomes)
 
     def done_behind(self, outcomes: Outcomes, behind: Sequence[int]) -> Phases[Outcomes]:
-        """Make the change on copies that are behind, if a good copy has made it."""
+        """Apply the change to the stale replicas, provided that a good replica has applied it."""
         if not any(outcome.ok for outcome in outcomes.values()):
             return {}
         call = self.transaction.owned(self.call, self.asks)
@@ -147,35 +149,36 @@ class Change(Generic[R]):
         return (yield Phase("op", lambda: wind(nodes, self.fop, call, *self.args)))
 
     def look_before_verdict(self, outcomes: Outcomes) -> Phases[None]:
-        """Not all children did the same. Subclasses ask them what `note_missed` needs to know."""
+        """Hook for subclasses to fetch what `note_missed` needs when the replicas' outcomes differ."""
         yield from ()
 
     def conclude(self) -> None:
-        """The last phase is done."""
+        """Finish the change after its last phase."""
         self.over = True
 
     def note_missed(self) -> None:
-        """Some copies missed this change. Subclasses note what these copies still hold (`note`), as far as it is
-        known."""
+        """Hook for subclasses to journal, with `note`, the pre-images on replicas that missed this change."""
 
     def note(self, gfid: Gfid, name: bytes, stood: Stood, told: Mapping[str, Stood] = NOT_TOLD) -> None:
-        """For each copy that missed this change: note what it still holds at a name of the object `gfid`. That is
-        `told[tag]` for the copies that have an entry there, and `stood` for the others. It goes on record together with
-        the blame."""
+        """Queue a journal entry at `name` of object `gfid` for each replica that missed this change.
+
+        The pre-image is `told[tag]` for replicas listed there and `stood` for the others. The entries are written
+        together with the blame.
+        """
         entries = self.transaction.missed.setdefault(gfid, [])
         for child in sorted(self.owed):
             tag = copy_tag(self.transaction.afr.copies.keys.pending[child])
             entries.append(Missed(name, tag, told.get(tag, stood)))
 
     def _tags_of_unknown(self) -> list[str]:
-        """The tags of the blamed copies whose outcome is unknown: they may have the change all the same."""
+        """Return the tags of the blamed replicas whose outcome is unknown, which may have applied the change anyway."""
         known = self._outcomes if isinstance(self._outcomes, dict) else {}
         errors = {child: known[child].error for child in known.keys() & self.blame}
         unknown = [child for child, error in errors.items() if error is not None and is_outcome_unknown(error)]
         return [copy_tag(self.transaction.afr.copies.keys.pending[child]) for child in unknown]
 
     def _done_everywhere(self, outcomes: Sequence[Outcome[R]]) -> bool:
-        """True if no copy is missing or blamed, and all did the same."""
+        """Return whether no replica is missing or blamed and all had the same result, and if so record the success."""
         transaction = self.transaction
         copies = transaction.afr.copies
         missing = len(copies.keys.pending) - len(outcomes) - len(transaction.stand_ins)
@@ -189,10 +192,10 @@ class Change(Generic[R]):
         return bool(self.done_on)
 
     def _judge(self, outcomes: Outcomes) -> Phases[None]:
-        """Decide whether the change succeeded, and blame the copies that missed it."""
+        """Decide whether the change succeeded, and blame the replicas that missed it."""
         transaction = self.transaction
         for child in outcomes.keys() & transaction.blamed:
-            del outcomes[child]  # it missed another change while this one was on its way
+            del outcomes[child]  # it missed another change while this one was in flight
         shortest_fails(outcomes)
         strangers_fail(outcomes, transaction.good, self.call.asked("gfid-req"))
         quorum, stand_ins = transaction.afr.copies.quorum, transaction.stand_ins
@@ -217,8 +220,11 @@ class Change(Generic[R]):
             yield from self._mark_moved_object()
 
     def _unaware(self, outcomes: Outcomes) -> frozenset[int]:
-        """The blamed copies that cannot know that they miss something. Only one that has refused bytes is told so (see
-        `Transaction`). One that has refused the lock, or a name, looks complete when it is alone."""
+        """Return the blamed replicas that cannot know that they are stale.
+
+        Only a replica that refused data gets its copy flagged as partial (see `Transaction`). One that refused the lock
+        or an entry operation looks complete on its own.
+        """
         if self.transaction.kind is not DATA:
             return self.blame
         up = self.transaction.afr.copies.up
@@ -227,10 +233,10 @@ class Change(Generic[R]):
         return self.blame - self.transaction.refused_bytes
 
     def _mark_new_object(self) -> Phases[None]:
-        """Blame the copies that missed the making of an object for its attributes and contents, too.
+        """Blame the replicas that missed an object's creation for its metadata and contents as well.
 
-        Not for a symlink, which has all its contents once it is made. A healer of GlusterFS takes a mark on a symlink
-        for a second name that the blamed copy lacks. It looks for that name, and gives up on the directory.
+        Symlinks are skipped, since they are complete once created. GlusterFS's healer would interpret blame on a
+        symlink as a second name that the blamed replica lacks, search for that name, and give up on the directory.
         """
         iatt: Iatt = self.any_reply.iatt  # type: ignore[attr-defined]
         if iatt.is_symlink:
@@ -240,19 +246,20 @@ class Change(Generic[R]):
         keys = self.transaction.afr.copies.keys
         owed = keys.owed(self.owed, contents_of(iatt))
         if self.done_on <= (stand_ins := keys.said_to_stand_in(self.call.xdata)):
-            owed |= keys.hold_all(stand_ins)  # nobody has the file that was to hold its bytes
+            owed |= keys.hold_all(stand_ins)  # no intended data replica has the file
         yield from self._mark(Loc(iatt.gfid), owed)
 
     def _mark_moved_object(self) -> Phases[None]:
-        """Put the move on record on the object itself, before the two directories are told one after the other. If the
-        client dies between the two, the record on the object decides in both directories."""
+        """Record a missed rename on the moved object, before the two directories are updated in turn.
+
+        If the client dies between the two, the object's counter decides for both directories.
+        """
         iatt: Iatt = self.any_reply.iatt  # type: ignore[attr-defined]
         self.transaction.moved = Loc(iatt.gfid)
         yield from self._mark(self.transaction.moved, self.transaction.afr.copies.keys.owed_move(self.owed))
 
     def _mark(self, target: Loc, values: dict[str, bytes]) -> Phases[None]:
-        """Change the counters of an object on the copies that have the change. A child that fails here takes no further
-        part."""
+        """Update an object's counters on the replicas that applied the change, and drop any that fail."""
         transaction = self.transaction
         outcomes = yield transaction.phase(
             "post-op", transaction.live, partial(transaction.xattrop, target=target, values=values)
@@ -261,7 +268,7 @@ class Change(Generic[R]):
 
 
 async def carried_out_alone(change: Change[R]) -> Change[R]:
-    """Carry out a change in a transaction of its own. Raises its error if it failed."""
+    """Run a change in a transaction of its own, and raise its error if it fails."""
     transaction = change.transaction
     under_way = transaction.afr.copies.under_way
     under_way.add(transaction)

@@ -1,5 +1,4 @@
-"""How the contents of files are changed on all copies. The changes of one file share an open transaction, and each
-costs one round."""
+"""Data writes. The changes to one file share an open transaction (eager lock), so each costs one round trip."""
 
 from __future__ import annotations
 
@@ -36,12 +35,12 @@ P = ParamSpec("P")
 T = TypeVar("T", Loc, Fd)
 
 ASKS_WHETHER_IT_APPENDS = {APPEND_KEY: 1}
-"""Asks the children whether the written bytes went behind the old end of the file."""
+"""Xdata that asks the replicas whether a write went beyond the previous end of the file."""
 
 
 @define(eq=False)
 class Span:
-    """The bytes that a change touches, from `start` up to `end`, which is not included."""
+    """The half-open byte range from `start` to `end` that a change touches."""
 
     start: int
     end: float
@@ -56,17 +55,22 @@ WHOLE = Span(0, float("inf"))
 
 @define(eq=False)
 class ContentChange(Change[R]):
-    """`end` is the size of the file before the change, if the change begins there; else None. `syncs`: after the
-    change, all that was written before is on the disks."""
+    """A change to a file's data.
+
+    `end` is the previous size of the file if the change starts there, else None. `syncs` means that the change makes
+    all earlier writes durable.
+    """
 
     end: int | None = None
     syncs: bool = False
     _on_full_disks: Mapping[int, Iatt] | None = None
-    """The file on the copies that had no room for this change."""
+    """The file's attributes on the replicas that had no free space for this change."""
 
     def look_before_verdict(self, outcomes: Outcomes) -> Phases[None]:
-        """A full disk may have taken a part of the change, or only a new time. So it is asked what it holds now.
-        Otherwise that would look like the work of a person, and come back after the file was removed."""
+        """Stat the file on full replicas, which may have applied part of the change or only a new mtime.
+
+        Otherwise that state would look like an out-of-band edit, and the file would be resurrected after its removal.
+        """
         transaction = self.transaction
         if full := _without_room(outcomes) - transaction.blamed:
             ask = partial(transaction.ask_for_attributes, target=transaction.marked[0])
@@ -74,7 +78,7 @@ class ContentChange(Change[R]):
             self._on_full_disks = {child: each.value.iatt for child, each in told.items() if each.value is not None}
 
     def conclude(self) -> None:
-        """Remember the new size of the file, and whether bytes are to be fsynced before the post-op."""
+        """Record the file's new size, and whether an fsync is needed before the post-op."""
         if self.error is None:
             self.transaction.size = None if self.end is None else self.end + self.reply.count  # type: ignore[attr-defined]
             if self.syncs:
@@ -84,8 +88,11 @@ class ContentChange(Change[R]):
         self.over = True
 
     def note_missed(self) -> None:
-        """The copies that missed the change still hold the file as it was before. If only suspects have the change,
-        that is unknown: they may have lost something earlier. A copy whose answer was lost may have the change, too."""
+        """Journal the file's previous state for the replicas that missed the change.
+
+        The pre-image is unknown if only unclean replicas applied the change, since they may have lost earlier data. A
+        replica whose reply was lost may hold either the old or the new state.
+        """
         before: Iatt | None = getattr(self.any_reply, "pre", None)
         only_suspects = self.done_on <= self.transaction.afr.suspects.children
         stood = UNKNOWN if before is None or only_suspects else Stood.of(before)
@@ -93,14 +100,16 @@ class ContentChange(Change[R]):
         changed = stood if after is None or stood == UNKNOWN else stood.or_changed_to(after)
         told = dict.fromkeys(self._tags_of_unknown(), changed)
         for child, iatt in (self._on_full_disks or {}).items():
-            # A size that the change cannot have led to is the work of a person.
+            # A size that this change cannot have produced indicates an out-of-band edit.
             if stood != UNKNOWN and after is not None and stood.size <= iatt.size <= after.size:
                 told[copy_tag(self.transaction.afr.copies.keys.pending[child])] = Stood.of(iatt)
         self.note(self.transaction.gfids[0], b"", stood, told)
 
     def _appended(self) -> bool:
-        """Did the bytes go behind the old end of the file? Such bytes need no fsync: a copy that loses them is shorter
-        than the others, and so known to be worse."""
+        """Return whether the write went beyond the previous end of the file.
+
+        Appended data needs no fsync: a replica that loses it is shorter than the others, and so recognizably worse.
+        """
         reply = self.reply
         if not isinstance(reply, Written) or not reply.xdata or APPEND_KEY not in reply.xdata:
             return False
@@ -111,14 +120,14 @@ class ContentChange(Change[R]):
 
 
 def _without_room(outcomes: Outcomes) -> set[int]:
-    """The children that had no room for a change which another one has made. A disk writes short when it is full."""
+    """Return the replicas that lacked space for a change that another applied, including those that wrote short."""
     counts = {child: getattr(outcome.value, "count", 0) for child, outcome in outcomes.items() if outcome.ok}
     refusing = {child for child, outcome in outcomes.items() if outcome.errno in (errno.ENOSPC, errno.EDQUOT)}
     return refusing | {child for child, count in counts.items() if count < max(counts.values())} if counts else set()
 
 
 class ContentChanges:
-    """Changes the contents of files of one afr, on all copies."""
+    """Applies changes to file data on all replicas of an afr."""
 
     def __init__(
         self, afr: ReplicaSet, transactions: OpenTransactions, files: OpenFiles, locks: ApplicationLocks
@@ -131,9 +140,11 @@ class ContentChanges:
     async def change(
         self, span: Span, fop: Any, call: Call, args: Sequence[Any], stable: bool = False, closes: bool = False
     ) -> Change[Any]:
-        """Change the contents of the file that is the first of the `args`. `stable`: the children answer only when the
-        change is on their disks. `closes`: then all earlier changes are there, too, and the transaction ends with this
-        one."""
+        """Change the data of the file given by `args[0]`.
+
+        `stable` means that the replicas reply only once the change is durable. `closes` means that all earlier changes
+        are then durable too, and the transaction ends with this one.
+        """
         target: Loc | Fd = args[0]
         transaction = self._transactions.entered(target.gfid, span) or await self._enter(call, target, span)
         change = self._new_change(transaction, call, fop, args, stable, None, closes)
@@ -151,7 +162,7 @@ class ContentChanges:
         *args: P.args,
         **_: P.kwargs,
     ) -> R:
-        """Make a change that may touch all bytes of a file. EIO if no copy is known to be good."""
+        """Apply a change that may touch any byte of a file. Raise EIO if no copy is known to be good."""
         there = await object_at(self._afr, call, target)
         if isinstance(there, Fd):
             await self._files.usable(there, os.O_WRONLY)
@@ -161,22 +172,24 @@ class ContentChanges:
         return done.reply
 
     async def append(self, call: Call, fd: Fd, data: Buffer, flags: int, stable: bool) -> Change[Written]:
-        """Write behind the last byte. A good copy tells where that is, and the bytes go to this place on all copies."""
+        """Append to a file. A good replica supplies the end offset, and all replicas write at that offset."""
         transaction = self._transactions.entered(fd.gfid, WHOLE) or await self._enter(call, fd, WHOLE)
         try:
             end = await self._end_of_file(transaction, fd) if transaction.size is None else transaction.size
         except BaseException:
             self._transactions.leave(transaction, WHOLE)
             raise
-        flags &= ~os.O_APPEND  # else a copy that is behind would put them at its own end
+        flags &= ~os.O_APPEND  # otherwise a stale replica would append at its own end
         change = self._new_change(transaction, call, Translator.writev, (fd, data, end, flags), stable, end)
         if not self._transactions.try_at_once(transaction, WHOLE, change):
             await self._transactions.finish(transaction, WHOLE, change)
         return change
 
     def begin_newborn(self, gfid: Gfid) -> None:
-        """A `create` was just sent that makes the file `gfid`. Lock and mark the file right behind it: then its first
-        write costs one round, as those that follow."""
+        """Send the lock and pre-op for the file `gfid` right behind the `create` that is making it.
+
+        Its first write then costs one round trip, like later ones.
+        """
         afr, there = self._afr, Loc(gfid)
         if afr.eager_lock and afr.post_op_delay and may_lock_and_mark(afr, ()):
             self._transactions.open_newborn(
@@ -186,8 +199,8 @@ class ContentChanges:
     async def _enter(self, call: Call, target: Loc | Fd, span: Span) -> OpenTransaction:
         """Join the file's transaction, or begin one.
 
-        A file that is given by its gfid alone may lose its last name at any time. Then no child finds it any more. So
-        without an fd a transaction serves only one change.
+        Without an fd a transaction serves only one change, because a file addressed by gfid alone may lose its last
+        name at any time and then cannot be found on any replica.
         """
         if target.gfid in self._afr.copies.parted:
             raise CopiesDiffer(f"{self._afr.name}: a person has renamed this file on one copy: run volgraph heal first")
@@ -222,14 +235,14 @@ class ContentChanges:
             and not transaction.blamed
             and len(transaction.live) < len(self._afr.copies.keys.pending)
         ):
-            # The first change that a copy misses: the file's attributes before it go on record for that copy.
+            # This is the first change that a replica misses, so its pre-image must be fetched for the journal.
             call = attrs.evolve(call, attributes=True)
         asks = None if stable or transaction.unstable else ASKS_WHETHER_IT_APPENDS
         transaction.size = None
         return ContentChange(transaction, call, fop, args, False, asks, end, syncs)
 
     async def _end_of_file(self, transaction: OpenTransaction, fd: Fd) -> int:
-        """The size of the file. If one good copy cannot tell it, the next one is asked."""
+        """Return the file's size from a good replica, trying the next if one fails."""
         good = transaction.live & transaction.good
         last = fail(errno.EIO, fd.gfid)
         while good:

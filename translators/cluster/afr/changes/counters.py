@@ -74,8 +74,10 @@ async def _may_skip_transaction(afr: ReplicaSet, call: Call, target: Loc | Fd) -
 
 
 async def _change_flags(afr: ReplicaSet, call: Call, target: Loc | Fd, values: Mapping[str, bytes]) -> Xattrs:
-    """Send the change to all replicas. Unless all reply alike, a transaction blames those that failed and reads the
-    counters from a good one."""
+    """Send the change to all replicas without a transaction.
+
+    Unless all reply alike, a transaction then blames those that failed and reads the counters from a good one.
+    """
     outcomes = await fan_out(afr.children, _fop(target), call, target, ADD, values)
     for child, outcome in enumerate(outcomes):
         if outcome.errno == errno.EOVERFLOW:

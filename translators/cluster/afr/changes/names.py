@@ -1,10 +1,13 @@
-"""How names are made, moved and removed on all copies. There are three cases:
+"""Entry operations: creating, renaming and removing directory entries on all replicas.
 
-- The changes of one directory's names share an open transaction, which locks the whole directory. Each change costs one
-  round.
-- For some time after another client has wanted to change the same directory, each change has a transaction of its own.
-  It locks only the names that it touches.
-- A change that concerns two directories, or removes one, always has a transaction of its own.
+Locking depends on the case:
+
+- Operations in one directory normally share an open transaction that locks the whole directory, so each costs one round
+  trip.
+- For a while after another client has contended for the directory, each operation has its own transaction and locks
+  only the names it touches.
+- An operation on two directories has its own transaction. So does the removal of a directory, unless that directory is
+  still eagerly locked.
 """
 
 from __future__ import annotations
@@ -76,32 +79,32 @@ P = ParamSpec("P")
 
 MAKERS = (Translator.create, Translator.mknod, Translator.mkdir, Translator.symlink)
 MAY_BE_DECLINED = frozenset((CONTENTS_KEY, FREE_PATH_KEY))
-"""The shortcuts with which a file is made."""
+"""The xdata keys of file-creation shortcuts, which a replica may decline."""
 GONE = b""
 """The entry name under which bricks report the object that a change removed or replaced (`volgraph.stood`)."""
 
 
 class HalfMade(OSError):
-    """Nothing was changed: an earlier change of these names has to be settled first (see `healing.half_made`)."""
+    """Nothing was changed, because an in-doubt operation on these names must be resolved first."""
 
 
 @define(eq=False)
 class NameChange(Change[R]):
-    """A change of the names `touched`: one name, or the old and the new name of a rename."""
+    """An entry operation on `touched`: one name, or the old and new names of a rename."""
 
     touched: Sequence[Loc] = ()
     removed: Sequence[Gfid] = ()
-    """The directory that the change removes or replaces, if there is one."""
+    """The directory that the operation removes or replaces, if any."""
     begin_newborn: Callable[[Gfid], None] | None = None
-    """For a `create`: called when it was sent, with the gfid of the new file."""
+    """For a `create`: called with the new file's gfid once the fop has been sent."""
     settled: bool = field(kw_only=True, default=False)
-    """A healer has just done what it can about half-made changes."""
+    """Whether the healer has just done what it can to resolve in-doubt operations."""
     let_go: Callable[[], None] | None = field(init=False, default=None)
-    """For the removal of a directory in an open transaction: gives back the directory itself, which was kept locked."""
+    """When removing a directory within an open transaction: releases the eager lock on the removed directory."""
 
     @property
     def behind(self) -> frozenset[int]:
-        """Also the copies that have missed names in a directory that is to be removed. It may be empty only there."""
+        """Also includes replicas that missed entries in the directory to be removed, which may be empty only there."""
         behind = self.transaction.behind
         for gfid in self.removed:
             good = self.transaction.afr.copies.last_readable(gfid) - behind
@@ -116,7 +119,10 @@ class NameChange(Change[R]):
             yield from super().operate()
 
     def _may_be_half_made(self) -> Phases[bool]:
-        """The names are locked, so good copies differ in them only if a change has ended half way."""
+        """Return whether an earlier operation on these names may have been interrupted.
+
+        The names are locked, so that is the only way in which good replicas can differ on them.
+        """
         transaction = self.transaction
 
         def ask(place: Loc, to: Answers[Any], nodes: Sequence[Translator]) -> None:
@@ -134,7 +140,8 @@ class NameChange(Change[R]):
 
     def done_at_once(self) -> bool:
         if self.call.asked(FREE_PATH_KEY) and len(self.transaction.live) < len(self.transaction.afr.children):
-            self.error = fail(errno.EOPNOTSUPP, FREE_PATH_KEY)  # a copy lacks the directory, and a look finds out why
+            # a replica lacks the directory; a lookup will find out why
+            self.error = fail(errno.EOPNOTSUPP, FREE_PATH_KEY)
             return True
         done = Change.done_at_once(self)
         if self.begin_newborn is not None and (gfid := self.call.asked("gfid-req")) is not None:
@@ -142,15 +149,18 @@ class NameChange(Change[R]):
         return done
 
     def done_behind(self, outcomes: Outcomes, behind: Sequence[int]) -> Phases[Outcomes]:
-        """The others remove or move only the object that the good copies have removed or moved. What a `create` has
-        made is made on them, too. It must not open there, or even empty, what still has the name."""
+        """Repeat the good replicas' operation on the stale ones.
+
+        They may remove or move only the same object as the good replicas did. A `create` is repeated only if it made a
+        new file, and must not open or truncate whatever still has the name there.
+        """
         done: list[Any] = [outcome.reply for outcome in outcomes.values() if outcome.ok]
         if done and self.makes_object and done[0].iatt.gfid != self.call.asked("gfid-req"):
             return {}
         copies = self.transaction.afr.copies
         if stood := _told_by_bricks(copies.keys, {child: each.reply for child, each in outcomes.items() if each.ok}):
             gone = stood.get(GONE, {}).get("", NOTHING).gfid
-            if gone != NULL_GFID:  # they may have it at another name
+            if gone != NULL_GFID:  # they may have it under another name
                 copies.inodes[gone].missed_removal |= frozenset(behind)
             moved = done[0].iatt.gfid if isinstance(done[0], Renamed) else None
             self.asks = {STOOD_KEY: expecting(gone, moved)}
@@ -165,9 +175,12 @@ class NameChange(Change[R]):
         yield from super()._judge(outcomes)
 
     def _everywhere_or_nowhere(self, outcomes: Outcomes) -> Phases[None]:
-        """A healthy copy may decline a shortcut: it cannot make a file with its contents, as its folder passes on a
-        group; or the path is not free there. Then the file is taken back on the others, and the caller goes the usual
-        way. Else the file would have too few copies, or would take the name of another one."""
+        """Undo a creation on all replicas if any of them declined a shortcut.
+
+        A healthy replica may be unable to create a file with its contents because the directory passes on its group, or
+        may find that the path is not free. The caller then falls back to the regular path. Without the undo, the file
+        would have too few copies or would take another file's name.
+        """
         refusal = next((each.error for each in outcomes.values() if each.errno == errno.EOPNOTSUPP), None)
         made = [child for child, outcome in outcomes.items() if outcome.ok]
         if refusal is None or not made:
@@ -183,15 +196,14 @@ class NameChange(Change[R]):
         return without_stood(self.call, super().reply)
 
     def note_missed(self) -> None:
-        """The copies that missed the change still have at each name what stood there before:
+        """Journal the pre-image of each name for the replicas that missed the operation.
 
-        - what the bricks tell, if they can;
-        - else nothing, if the change made an object;
-        - else something unknown.
+        The pre-image is what the bricks report, if they can. Otherwise it is `NOTHING` for an operation that created an
+        object, and `UNKNOWN` for the rest.
         """
         done: Any = self.any_reply
         if self.makes_object and not self.object_is_new:
-            return  # `create` found it: no name has changed
+            return  # `create` opened an existing file, so no entry changed
         stood = self._told_by(self._done_anywhere())
         if (gone := stood.get(GONE, {}).get("")) is not None:
             self.transaction.afr.copies.inodes[gone.gfid].missed_removal |= self.blame
@@ -201,7 +213,7 @@ class NameChange(Change[R]):
             self.note(loc.parent, loc.name, told.get("", otherwise), told)
 
     def _done_anywhere(self) -> frozenset[int]:
-        """A copy that is behind in this directory may be the one that has the latest state of the file."""
+        """Return all replicas that applied the operation. One with a stale directory may have the newest file."""
         answered = self._outcomes if isinstance(self._outcomes, dict) else ()
         return self.done_on | frozenset(answered) - self.blame
 
@@ -210,7 +222,7 @@ class NameChange(Change[R]):
         return _told_by_bricks(self.transaction.afr.copies.keys, replies)
 
     def _with_stand_ins(self, which: bytes, told: Mapping[str, Stood]) -> Mapping[str, Stood]:
-        """What stood there, by copy, if some copies of the file are to hold no bytes: the others tell its size."""
+        """Adjust the pre-images of a file that has arbiters: its size must come from the data replicas."""
         copies = self.transaction.afr.copies
         stand_ins = copies.stand_ins(told[""].gfid) if "" in told else NOBODY
         if not stand_ins:
@@ -222,9 +234,11 @@ class NameChange(Change[R]):
 
 
 def _told_by_bricks(keys: Keys, replies: Mapping[int, Any]) -> dict[bytes, dict[str, Stood]]:
-    """What stood at the names before the change, by copy. The tag `""` stands for all copies that had missed nothing
-    before. A child that has missed a change of the file itself had old contents, so what the others tell comes first.
-    Bricks of GlusterFS tell nothing."""
+    """Return the pre-images that the bricks reported, by name and replica tag.
+
+    The tag `""` covers all replicas that had missed nothing before. A replica that missed a change to the file itself
+    had stale contents, so the others' reports take precedence. GlusterFS bricks report nothing.
+    """
     told = {
         child: [*unpack(reply.xdata[STOOD_KEY])]
         for child, reply in sorted(replies.items())
@@ -238,38 +252,42 @@ def _told_by_bricks(keys: Keys, replies: Mapping[int, Any]) -> dict[bytes, dict[
             for entry in told[child]:
                 if entry.name == name:
                     parts[entry.copy] = parts.get(entry.copy, entry.stood).joined(entry.stood)
-        if "" in parts:  # a heal that the witness has not seen may have given a copy the latest state
+        if "" in parts:  # a heal that the reporting replica has not seen may have brought a copy up to date
             parts |= {tag: parts[tag].joined(parts[""]) for tag in parts if not parts[tag].is_ours}
     return found
 
 
 def _marked(touched: Sequence[Loc]) -> list[Gfid]:
-    """The directories that carry the changelog, the new one of a rename first. After a crash between the two, the mark
-    `moved` on the object decides."""
+    """Return the directories that carry the changelog, with the destination of a rename first.
+
+    After a crash between the two, the `moved` counter on the object decides.
+    """
     return [*dict.fromkeys(loc.parent for loc in reversed(touched))]
 
 
 class LookFirst(Exception):
-    """A move must know what stands at the new name before it takes its locks. There are three cases: that is a folder,
-    which must be locked, too; or it is an object of which the caller may not have seen all versions; or another client
-    has changed the name while this move looked at it."""
+    """A rename must look up its destination before it takes its locks.
+
+    The destination is a directory, which must be locked too; or an object with versions that the caller may not have
+    seen; or another client changed it during the lookup.
+    """
 
 
 def _is_stale(error: OSError) -> bool:
-    """True if the copies have refused a change, because other objects stand there than this client has seen."""
+    """Return whether the replicas refused an operation because the names refer to other objects than expected."""
     return error.errno == errno.ESTALE and not is_outcome_unknown(error)
 
 
 @define(eq=False)
 class Move(NameChange[Renamed]):
-    """A rename that was begun while a child is still asked what stands at the new name."""
+    """A rename that starts while the lookup of its destination is still in flight."""
 
     seen: Gfid | None = field(kw_only=True)
-    """What the caller has seen at the new name. None: it replaces whatever stands there, in all its versions."""
+    """The gfid that the caller saw at the destination, or None to replace all versions of whatever is there."""
     old: Loc = field(kw_only=True)
     looking: ReplyFuture[Iatt | None] = field(kw_only=True)
     in_the_way: bool = field(init=False, default=False)
-    """The move has to look first. It has changed nothing."""
+    """Whether the rename changed nothing and must be retried with the lookup first."""
 
     def operate(self) -> Phases[None]:
         answers: Answers[Iatt | None] = Answers()
@@ -286,16 +304,16 @@ class Move(NameChange[Renamed]):
 
 
 def _may_be_unseen(afr: ReplicaSet, replaced: Iatt, seen: Gfid) -> bool:
-    """Can a copy hold a version of the object that the caller has not seen? The lookup of a rename may find an edit."""
+    """Return whether a replica may hold a version that the caller has not seen. The lookup may have found an edit."""
     return replaced.gfid != seen or not afr.copies.all_good(replaced.gfid)
 
 
 @define(eq=False)
 class SomeNames:
-    """The names that a change touches."""
+    """The names that an operation touches."""
 
     names: Sequence[bytes | None]
-    """One or two; or None, for all names of a directory."""
+    """One or two names, or None for all names in the directory."""
 
     def overlaps(self, other: Claim) -> bool:
         assert isinstance(other, SomeNames)
@@ -306,7 +324,7 @@ ALL_NAMES = SomeNames([None])
 
 
 class NameChanges:
-    """Changes names in the directories of one afr, on all copies."""
+    """Applies entry operations on all replicas of an afr."""
 
     def __init__(self, afr: ReplicaSet, transactions: OpenTransactions, begin_newborn: Callable[[Gfid], None]) -> None:
         self._afr = afr
@@ -314,7 +332,7 @@ class NameChanges:
         self._begin_newborn = begin_newborn
 
     async def make(self, loc: Loc, fop: Callable[..., Awaitable[Made]], call: Call, *args: Any) -> Made:
-        """Make a new object at `loc`."""
+        """Create a new object at `loc`."""
         done = self.attempt((loc,), None, fop, call, args)
         return done if isinstance(done, Made) else self.learn(await done)
 
@@ -325,7 +343,7 @@ class NameChanges:
         return await self.about_older_object(call, done)
 
     async def unlink(self, call: Call, loc: Loc, gfid: Gfid, xflags: int) -> Removed:
-        """`gfid`: the object at the name, as far as that is known."""
+        """Remove an entry. `gfid` is the object at the name, if known."""
         afr = self._afr
         seen, state = expected_by(call) or expecting(loc.gfid), afr.copies.inodes.known(gfid)
         if state is not None and state.missed_link and (losing := await would_lose_it(afr, call, loc.parent, gfid)):
@@ -336,8 +354,11 @@ class NameChanges:
         return done if isinstance(done, Removed) else (await done).reply
 
     async def about_older_object(self, call: Call, done: Change[M]) -> M:
-        """The reply about an object that was there before the change. A copy that is good for the directory may have
-        missed a write to the object itself: then the attributes that it tells are old."""
+        """Return the reply about an existing object, with attributes from a replica that is good for that object.
+
+        A replica that is good for the directory may have missed a write to the object, and would report stale
+        attributes.
+        """
         there = Loc(done.any_reply.iatt.gfid)
         try:
             good = self._afr.copies.known_readable(there.gfid) or await readable_for(self._afr, call, there)
@@ -346,7 +367,7 @@ class NameChanges:
                 return done.reply
             found = await read(self._afr, call.with_xdata(None), there, lambda child: child.stat(call, there))
         except OSError:
-            return done.reply  # the change is made, and no copy can tell more
+            return done.reply  # the operation succeeded, and no better attributes are available
         return attrs.evolve(done.reply, iatt=found.iatt)
 
     def attempt(
@@ -357,8 +378,11 @@ class NameChanges:
         call: Call,
         args: Sequence[Any],
     ) -> R | Awaitable[Change[R]]:
-        """As `change`, if no directory is removed. Where nothing is unusual, the change is made at once, and the result
-        is its reply. Otherwise the caller must await the result right away."""
+        """Like `change`, for operations that remove no directory.
+
+        On the fast path the operation completes synchronously and its reply is returned. Otherwise the result is an
+        awaitable, which the caller must await immediately.
+        """
         afr, directory = self._afr, touched[0].parent
         shared = self._transactions.joined_plainly(directory) if touched[-1].parent == directory else None
         if shared is None:
@@ -367,7 +391,7 @@ class NameChanges:
         replies = replies_at_once(afr.children, fop.__name__, (shared.owned(call, asks), *args))
         try:
             reply: R | None = plain_reply(shared, call, generation, replies) if type(replies) is list else None
-        except Exception:  # a bug: the marks stay, and a healer compares the copies
+        except Exception:  # a bug: keep the dirty flags so that a healer compares the replicas
             shared.leave_unknown()
             self._transactions.count_out(shared)
             raise
@@ -396,10 +420,11 @@ class NameChanges:
         *args: P.args,
         **_: P.kwargs,
     ) -> Change[R]:
-        """Change one name, or the old and the new name of a rename. Raises the error if the change failed.
+        """Apply an operation to one name, or to the old and new names of a rename. Raise its error if it fails.
 
-        `emptied` is the directory that is removed or replaced, if there is one: no other change may touch a name in it
-        meanwhile. `seen` are the objects that the caller expects at the names, if it removes or moves something.
+        `emptied` is the directory being removed or replaced, if any; no other operation may touch its entries
+        meanwhile. `seen` encodes the objects that the caller expects at the names, if the operation removes or moves
+        something.
 
         An entry that was added out of band may exist only on a replica that is blamed for other entries. A lookup shows
         it, but the good replicas cannot remove or move it. Then the entry is healed and the change is retried.
@@ -431,7 +456,7 @@ class NameChanges:
             how += (self._begin_newborn,)
         if first.parent == directory and self._sharing_is_on and self._transactions.may_keep(directory):
             if seen is not None and self._transactions.goes_on_without_a_child(directory):
-                # That child may have the latest bytes of the file. If it missed the removal, the file would come back.
+                # That replica may have the file's newest data. If it missed the removal, the file would be resurrected.
                 await self._transactions.close(directory)
             if emptied is None:
                 shared = self._transactions.entered(directory, names) or await self._enter(call, Loc(directory), names)
@@ -457,7 +482,7 @@ class NameChanges:
         return await self._change_alone(call, touched, emptied, how)
 
     async def _know_and_settle(self, call: Call, touched: Sequence[Loc]) -> None:
-        """Find out which copies of the directories are good, and settle the names where that is needed."""
+        """Find the good copies of the directories, and heal the touched names where necessary."""
         copies = self._afr.copies
         while True:
             generation = copies.generation
@@ -467,12 +492,11 @@ class NameChanges:
             unsettled = [loc for loc, state in states if state.split or not copies.quorum.met(state.readable)]
             await self._settle(unsettled)
             await self._make_one_copy_good_in_both(call, _marked(touched))
-            if generation == copies.generation:  # else other copies take part now
+            if generation == copies.generation:  # otherwise the membership changed meanwhile
                 return
 
     async def _make_one_copy_good_in_both(self, call: Call, directories: Sequence[Gfid]) -> None:
-        """A move needs a copy that has all names of both directories. If each copy has missed some in one of them, the
-        names are healed first."""
+        """Heal the directories of a rename until one replica is good in both, if none is yet."""
         afr = self._afr
         for gfid in directories if len(directories) > 1 else ():
             one, other = [await readable_for(afr, call, Loc(each)) for each in directories]
@@ -480,14 +504,16 @@ class NameChanges:
                 await afr.healer.heal_now(gfid)
 
     async def _settle(self, touched: Sequence[Loc]) -> bool:
-        """The change needs a copy that has missed names here: the others are no quorum, or have missed some, too. So
-        the copies have to agree about these names first. Otherwise one would make the change, and another refuse it.
-        Returns whether anything was healed."""
+        """Heal the touched names on which the replicas disagree. Return whether anything was healed.
+
+        This is needed when the operation depends on a replica that missed entries here, because the others are not a
+        quorum or have missed some too. Otherwise one replica would apply the operation and another refuse it.
+        """
         healed = False
         for loc in touched:
             outcomes = await look(self._afr, self._afr.copies.own_call(), Loc(parent=loc.parent, name=loc.name))
             if disagree(outcomes):
-                # A directory has one place only, so its other name has to be settled with it.
+                # A directory has only one location, so its other name must be healed with it.
                 is_dir = any(each.value is not None and each.value.iatt.is_dir for each in outcomes.values())
                 healed |= await self._afr.healer.settle(loc.parent, b"" if is_dir else loc.name, frees=True)
         return healed
@@ -501,15 +527,18 @@ class NameChanges:
         without: frozenset[int] = NOBODY,
         settled: bool = False,
     ) -> Change[Any]:
-        """The same in a transaction of its own. `how`: the arguments of the `NameChange`, after the transaction.
-        `without`: the copies that are to miss the change."""
+        """Apply an entry operation in a transaction of its own.
+
+        `how` holds the arguments of `NameChange` after the transaction. `without` are replicas that must miss the
+        operation.
+        """
         locks = [*map(EntryLock.on, touched), *([] if emptied is None else [EntryLock(emptied, None)])]
         directories = _marked(touched)
         locked = sorted({lock.target.gfid for lock in locks})
         with self._transactions.released(() if len(locked) == 1 and emptied is None else locked):
             for gfid in locked:
                 await self._transactions.close(gfid)
-            if not may_lock_and_mark(self._afr, directories):  # else the pre-op will tell which copies are good
+            if not may_lock_and_mark(self._afr, directories):  # otherwise the pre-op reveals the good copies
                 await self._know_and_settle(call, touched)
             if emptied is not None:
                 await readable_for(self._afr, call, Loc(emptied.gfid))
@@ -523,16 +552,18 @@ class NameChanges:
     async def move(
         self, call: Call, old: Loc, new: Loc, spare: Callable[[Gfid], Awaitable[None]] | None = None
     ) -> Renamed:
-        """Rename an object. A good copy tells what it replaces. If that is a folder, no client may put a name into it
-        until it is gone. `spare` is called with the gfid of what is replaced, unless the caller has seen all of it.
+        """Rename an object.
 
-        If the caller has seen nothing at the new name, our bricks are not asked first: they refuse the move if
-        something stands there.
+        A good replica is asked what the rename replaces. If that is a directory, no client may add an entry to it until
+        it is gone. `spare` is called with the replaced object's gfid, unless the caller has seen all its versions.
+
+        If the caller saw nothing at the destination, volgraph bricks are not asked first, because they refuse the
+        rename if the name is taken.
         """
         afr, place = self._afr, Loc(NULL_GFID, new.parent, new.name)
         are_good = self._transactions.holds_good_copies(new.parent) or may_lock_and_mark(afr, (new.parent,))
         is_taken_for_free = new.gfid == NULL_GFID and are_good and afr.children_refuse_others
-        # A strict read of a directory waits for its lock, which this move would hold: it would wait for itself.
+        # A strict read of a directory waits for its lock, which this rename would hold, so it would deadlock.
         at_once = afr.servers and not afr.strict_reads and not self._sharing_is_on and not is_taken_for_free
         if at_once and may_lock_and_mark(afr, (old.parent, new.parent)):
             try:
@@ -558,12 +589,12 @@ class NameChanges:
                     raise
                 replaced = await self.replaced(call, place)
                 if gone == (NULL_GFID if replaced is None else replaced.gfid):
-                    raise  # the object at the new name is still the same: the caller has to look for the old one again
+                    raise  # the destination is unchanged, so the caller must look up the source again
 
     async def _move_while_looking(
         self, call: Call, old: Loc, new: Loc, looking: Coroutine[Any, Any, Iatt | None], spares: bool
     ) -> Renamed:
-        """Lock the names and ask what stands at the new one in the same round."""
+        """Lock the names and look up the destination in the same round trip."""
         locks, marked = [EntryLock.on(old), EntryLock.on(new)], [*map(Loc, _marked((old, new)))]
         move = Move(
             Transaction(self._afr, Kind.ENTRY, locks, marked),
@@ -586,8 +617,11 @@ class NameChanges:
         return await self.about_older_object(call, done)
 
     def learn(self, done: Change[Made]) -> Made:
-        """Remember which copies of a new object are good. If `create` found an older object, or if a copy has missed a
-        later change already, the copies are asked before the next read."""
+        """Cache the good copies of a new object, and return the reply.
+
+        If `create` opened an existing object, or a replica has already missed a later change, the next read inspects
+        the replicas first.
+        """
         afr, made = self._afr, done.reply
         state = afr.copies.inodes[made.iatt.gfid]
         if made.iatt.gfid == done.call.asked("gfid-req") and state.changed_at <= done.transaction.began:
@@ -599,14 +633,16 @@ class NameChanges:
                 state.readable -= stand_ins
         else:
             if state.generation == NO_GENERATION and not state.readable:
-                # Valid until the copies are asked. If the object loses its last name first, they never can be.
+                # Used until the next inspection, which is impossible if the object loses its last name first.
                 state.readable = done.done_on
             state.generation = NO_GENERATION
         return made
 
     async def replaced(self, call: Call, place: Loc, may_wait: bool = True) -> Iatt | None:
-        """The object that a rename is about to replace at `place`. Mostly there is none, and then only one good copy is
-        asked. `may_wait`: see `lookup`."""
+        """Return the object that a rename would replace at `place`, or None.
+
+        Usually there is none, and only one good replica is asked. See `lookup` for `may_wait`.
+        """
         call = call.with_xdata(None)
 
         async def stands(child: Translator) -> bool:
@@ -627,9 +663,11 @@ class NameChanges:
 
     @property
     def _sharing_is_on(self) -> bool:
-        """By default names share transactions only on bricks of volgraph, where the mark of the directory is one that
-        healers of GlusterFS do not know. A brick that goes down meanwhile keeps the mark. If they knew it, they would
-        merge the copies because of it, and removed names would come back."""
+        """Whether entry operations share transactions. By default they do so only on volgraph bricks.
+
+        There the directory's dirty flag uses a key unknown to GlusterFS's healer. A brick that goes down keeps the
+        flag, and a healer that recognized it would merge the replicas and resurrect removed entries.
+        """
         asked = self._afr.eager_entry_lock
         return asked == "on" or (asked == "auto" and self._afr.has_only_our_bricks)
 
@@ -643,16 +681,16 @@ class NameChanges:
         transactions = self._transactions
         return transactions.entered(directory.gfid, names) or await transactions.enter(call, directory, names, begin)
 
-    # --- the removal of a directory ----------------------------------------------------------------------------------
+    # --- directory removal -------------------------------------------------------------------------------------------
 
     async def _enter_both(
         self, call: Call, directory: Loc, names: SomeNames, removed: Gfid
     ) -> tuple[OpenTransaction, OpenTransaction] | None:
-        """Join the open transactions of a directory, and of one in it that is to be removed. Names in that one were
-        mostly removed just before, so it is still locked: no other client can put a new name there.
+        """Join the open transactions of a directory and of a subdirectory that is about to be removed.
 
-        None: it is not, or an earlier change has its turn there. That must not be waited for while the outer one is
-        held, because another client may do so the other way round.
+        The subdirectory's entries were usually just removed, so it is still locked and no other client can add one.
+        Return None if it is not locked or an earlier operation is active in it. Waiting for that while holding the
+        outer lock could deadlock with a client that locks in the opposite order.
         """
         transactions = self._transactions
         if not (self._afr.has_only_our_bricks and transactions.is_open(removed)):
@@ -671,7 +709,7 @@ class NameChanges:
     ) -> Change[Any]:
         def let_go() -> None:
             if change.error is None and change.done_on == inner.live:
-                inner.announced = False  # its marks have gone with the directory
+                inner.announced = False  # its dirty flags were removed with the directory
             self._transactions.leave(inner, ALL_NAMES, closes=change.error is None)
 
         change.let_go = let_go
@@ -679,7 +717,7 @@ class NameChanges:
             if not self._transactions.try_at_once(outer, names, change):
                 await self._transactions.finish(outer, names, change)
         except Exception:
-            if not change.over:  # it could not begin, or met a bug: nothing else gives the directory back
+            if not change.over:  # it failed to start or hit a bug, and nothing else would release the directory
                 let_go()
             raise
         if change.error is not None:

@@ -1,11 +1,11 @@
-"""Lock and pre-op in one message to each child, and later post-op and unlock in another one. Each saves a round.
+"""Compound calls: lock with pre-op, and post-op with unlock, each in one message, which saves a round trip.
 
-The first message is sent only while all copies are up, and good as far as this client knows. Another client may hold a
-lock, or a copy may lack the object. Then what was done is taken back, and the transaction begins again step by step.
-Nothing was changed by then: some copies have borne a mark for a moment.
+The first message is used only while all replicas are online and, as far as this client knows, good. If another client
+holds a lock or a replica lacks the object, the completed steps are undone and the transaction starts again stepwise.
+Nothing has changed by then, except that some replicas briefly had a dirty flag.
 
-The change itself never rides along. If two clients each got the lock of one copy, they would make two objects of one
-name.
+The change itself is never part of the message. If two clients each got the lock on one replica, they would create two
+objects with the same name.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .phases import Outcomes, Phase, Phases
 
 
 class Transacting(Protocol):
-    """The part of a `Transaction` that is used here."""
+    """The interface of `Transaction` that compound calls use."""
 
     afr: ReplicaSet
     call: Call
@@ -44,15 +44,17 @@ class Transacting(Protocol):
 
 
 def take_chains(afr: ReplicaSet, children: Collection[int]) -> bool:
-    """Can these children be sent several fops in one message? With `laggard-timeout` it is not done: a late answer must
-    tell which step is late."""
+    """Return whether these children can be sent compound calls.
+
+    They are not used with `laggard-timeout`, which needs to know which step is late.
+    """
     if not afr.servers or afr.laggard_timeout:
         return False
     return all(getattr(afr.children[child], "chains", False) for child in children)
 
 
 def may_lock_and_mark(afr: ReplicaSet, gfids: Collection[Gfid]) -> bool:
-    """All copies take part, and were good when this client last heard of them."""
+    """Return whether all replicas are online, accept compound calls, and were good at the last inspection."""
     up = afr.copies.up
     if len(up) < len(afr.copies.keys.pending) or not take_chains(afr, up):
         return False
@@ -60,8 +62,11 @@ def may_lock_and_mark(afr: ReplicaSet, gfids: Collection[Gfid]) -> bool:
 
 
 def lock_and_mark(transaction: Transacting) -> Phases[Sequence[tuple[int, Mapping[str, bytes]]]]:
-    """Lock and pre-op. Returns each child with its changelog of each marked object. Empty: a child has
-    refused a step, and all is taken back, except on children that are out of reach now."""
+    """Lock and pre-op in one message. Return a (child, changelog) pair for each child and marked object.
+
+    An empty result means that a child refused a step and everything was undone, except on children that are now
+    unreachable.
+    """
     locks, marked = transaction.locks, transaction.marked
     chain = Chain()
     for lock in locks:
@@ -82,14 +87,16 @@ def lock_and_mark(transaction: Transacting) -> Phases[Sequence[tuple[int, Mappin
 
 
 def unmark_and_unlock(transaction: Transacting, marks: Mapping[int, int]) -> Phases[None]:
-    """Post-op and unlock where no copy is to be blamed. `marks`: by child, how many of the marked objects bear the mark
-    of the pre-op."""
+    """Post-op and unlock in one message, when no replica is to be blamed.
+
+    `marks` gives, by child, how many of the marked objects carry the pre-op's dirty flag.
+    """
     values = transaction.settlement()
     held = {child: [lock for lock, holder in transaction.granted if holder == child] for child in marks}
     chains: dict[int, Chain] = {}
     before = None
     for child, count in marks.items():
-        if (count, held[child]) != before:  # mostly all children get the same
+        if (count, held[child]) != before:  # usually all children get the same chain
             chain, before = Chain(), (count, held[child])
             for target in transaction.marked[:count]:
                 transaction.xattrop(chain, (), target, values)
@@ -100,13 +107,13 @@ def unmark_and_unlock(transaction: Transacting, marks: Mapping[int, int]) -> Pha
     outcomes = yield _phase("post-op and unlock", transaction, chains)
     transaction.granted = [(lock, child) for lock, child in transaction.granted if child not in marks]
     for child, outcome in outcomes.items():
-        if _error(outcome):  # the steps behind the one that has failed were not carried out
+        if _error(outcome):  # the steps after the failed one were not executed
             tried = len(outcome.value or ()) - marks[child]
             transaction.granted += [(lock, child) for lock in held[child][max(0, tried) :]]
 
 
 def _phase(name: str, transaction: Transacting, chains: Mapping[int, Chain]) -> Phase:
-    """A phase that sends each of these children its chain."""
+    """Return a phase that sends each child its chain."""
 
     def send() -> Answers[Any]:
         answers: Answers[Any] = Answers()
@@ -118,10 +125,10 @@ def _phase(name: str, transaction: Transacting, chains: Mapping[int, Chain]) -> 
 
 
 def _successes(outcome: Outcome[Sequence[Outcome[Any]]]) -> list[Any]:
-    """The replies of the steps that a child has carried out."""
+    """Return the replies of the steps that a child completed."""
     return [step.value for step in outcome.value or () if step.error is None]
 
 
 def _error(outcome: Outcome[Sequence[Outcome[Any]]]) -> int:
-    """The errno of the step that has failed, or of the whole message; 0 if there is none."""
+    """Return the errno of the failed step or of the whole message, or 0."""
     return outcome.errno or (outcome.value[-1].errno if outcome.value else 0)

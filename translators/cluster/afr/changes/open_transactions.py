@@ -1,13 +1,13 @@
-"""Transactions that stay open for the changes to come.
+"""Eager locking: transactions that stay open for subsequent changes.
 
-The first change of a file's contents, or of a directory's names, takes the lock and does the pre-op. Those that follow
-find both done, and cost one round. After the last change the transaction stays open for `post-op-delay-secs`, or up to
-twice as long, so that the next change finds it. It ends earlier
+The first change to a file's data or a directory's entries takes the lock and does the pre-op. Later changes reuse both
+and cost one round trip. After the last change the transaction stays open for between one and two times
+`post-op-delay-secs`. It ends earlier:
 
 - when the object is flushed or fsynced,
 - when another client wants the lock,
 - when a child comes or goes,
-- and after `RENEWALS_MAX` delays, even if it is in use.
+- after `RENEWALS_MAX` delays, even if it is in use.
 """
 
 from __future__ import annotations
@@ -31,13 +31,14 @@ from .phases import Phases, sent
 from .unlocked import announce, settle, take_lock
 
 OPEN_MAX = 1024
-"""How many objects are kept locked for changes to come. If there are more, the one that has been kept longest is
-closed."""
+"""The maximum number of eager locks. Beyond that, the one opened or renewed longest ago is released."""
 RENEWALS_MAX = 60
-"""How often a transaction that is in use stays open for another `post-op-delay-secs`. Some children do not tell that
-other clients wait for the lock. This limit gives those clients their turn all the same."""
+"""How many times a busy transaction is extended by `post-op-delay-secs`.
+
+Some children do not report lock contention, so this limit keeps other clients from starving.
+"""
 CONTENDED_SECONDS = 5.0
-"""For so long after another client has wanted to change a directory, changes lock only single names of it."""
+"""How long after contention for a directory its entry operations lock only individual names."""
 
 
 class OpenTransactions:
@@ -47,14 +48,13 @@ class OpenTransactions:
         self._afr = afr
         self._by_gfid: dict[Gfid, OpenTransaction] = {}
         self._idle: dict[Gfid, float] = {}
-        """When each transaction was opened, or last renewed by the sweep; the oldest first."""
+        """When each transaction was opened or last renewed by the sweep, oldest first."""
         self._contended_at: dict[Gfid, float] = {}
-        """Directories that other clients want to change, too, and when this was last noticed."""
+        """When contention was last seen, for each directory that other clients also change."""
         self._kept_free: Counter[Gfid] = Counter()
-        """Objects that other work of this client wants to lock, with the number of tasks that want it."""
+        """Objects that other tasks of this client want to lock, with the number of such tasks."""
         self._unsaved: dict[Gfid, OSError] = {}
-        """By file, the error of an fsync that failed after the writes were acknowledged. No caller has been told
-        yet."""
+        """By file, the not yet reported error of an fsync that failed after the writes were acknowledged."""
         self._sweeping = False
         self._keeps_none = False
 
@@ -62,11 +62,13 @@ class OpenTransactions:
     def _now(self) -> Callable[[], float]:
         return self._afr.seams.clock.monotonic
 
-    # --- one change: it joins the transaction, waits for its turn, is carried out, and leaves ------------------------
+    # --- one change: join the transaction, acquire the claim, run, leave ---------------------------------------------
 
     def entered(self, gfid: Gfid, claim: Claim) -> OpenTransaction | None:
-        """The object's transaction, if the change can begin in it at once. Then the change counts as a user, and its
-        turn begins. None if there is no open transaction, or if an earlier change touches the same."""
+        """Join the object's transaction and acquire `claim` without waiting.
+
+        Return None if there is no open transaction or an earlier change overlaps.
+        """
         transaction = self._by_gfid.get(gfid)
         if transaction is None or transaction.closing or not transaction.opened_at:
             return None
@@ -77,8 +79,10 @@ class OpenTransactions:
         return transaction
 
     def joined_plainly(self, gfid: Gfid) -> OpenTransaction | None:
-        """The object's transaction, if it `is_plain`. Then the change counts as a user. It needs a turn only if it has
-        to wait for a child."""
+        """Join the object's transaction if it `is_plain`, else return None.
+
+        The change needs a claim only if it turns out to have to wait for a child.
+        """
         transaction = self._by_gfid.get(gfid)
         if transaction is None or not transaction.is_plain():
             return None
@@ -89,8 +93,10 @@ class OpenTransactions:
     async def enter(
         self, call: Call, target: Loc | Fd, claim: Claim, begin: Callable[[], OpenTransaction]
     ) -> OpenTransaction:
-        """Join the object's transaction, and wait for a turn in it. If there is no transaction, `begin` makes one. A
-        caller that is cancelled while it waits no longer counts as a user."""
+        """Join the object's transaction, created with `begin` if there is none, and wait to acquire `claim`.
+
+        A caller that is cancelled while waiting stops counting as a user.
+        """
         transaction = await self._join(call, target, begin)
         try:
             await transaction.enter(claim)
@@ -102,11 +108,11 @@ class OpenTransactions:
     def try_at_once(
         self, transaction: OpenTransaction, claim: Claim, change: Change[Any], closes: bool = False
     ) -> bool:
-        """Try a change whose turn it is, without waiting. True: it is done. False: call `finish`. `closes`: the
-        transaction ends with this change.
+        """Try to complete a change that holds its claim, without waiting.
 
-        Raises ENOTCONN if too few children are left since the transaction began. Any other error is the `error` of the
-        change.
+        Return True if it is done; otherwise call `finish`. With `closes`, the transaction ends with this change.
+
+        Raise ENOTCONN if the transaction has lost its quorum. Any other error is stored in the change's `error`.
         """
         if not self._afr.copies.quorum.met(transaction.live):
             self.leave(transaction, claim, closes)
@@ -124,8 +130,10 @@ class OpenTransactions:
     async def finish(
         self, transaction: OpenTransaction, claim: Claim, change: Change[Any], closes: bool = False
     ) -> None:
-        """Do the rest of a change for which `try_at_once` returned False. The change counts as a user of the
-        transaction until its last phase is done, even if its caller is cancelled before."""
+        """Complete a change for which `try_at_once` returned False.
+
+        The change remains a user of the transaction until its last phase is done, even if its caller is cancelled.
+        """
         if not change.over:
             try:
                 await transaction.new_steps().run(self._finish_change(transaction, claim, change, closes))
@@ -136,7 +144,7 @@ class OpenTransactions:
             await transaction.over
 
     def _bug_in(self, transaction: OpenTransaction, claim: Claim, change: Change[Any], closes: bool) -> None:
-        """An exception that is no OSError came up. If the change was not over, its outcome is unknown."""
+        """Clean up after an exception other than `OSError`. The outcome of an unfinished change is unknown."""
         if not change.over:
             transaction.leave_unknown()
             self.leave(transaction, claim, closes)
@@ -144,23 +152,22 @@ class OpenTransactions:
     def _finish_change(
         self, transaction: OpenTransaction, claim: Claim, change: Change[Any], closes: bool
     ) -> Phases[None]:
-        """Judge the answers, and blame the copies that missed the change. If too few copies have the blame on disk, the
-        change fails."""
+        """Evaluate the replies and record the blame. The change fails if fewer than a quorum store the blame."""
         yield from change.judged()
         yield from transaction.put_on_record(change.owed)
         change.conclude()
         if change.error is None and not change.owed <= transaction.on_record:
             change.error = transaction.error
         is_no_directory = change.error is not None and change.error.errno == errno.ENOTDIR
-        self.leave(transaction, claim, closes or is_no_directory)  # a file may go, and its marks with it
+        self.leave(transaction, claim, closes or is_no_directory)  # a file may be removed along with its counters
 
     def leave(self, transaction: OpenTransaction, claim: Claim, closes: bool = False) -> None:
-        """End the turn of a change. It no longer counts as a user."""
+        """Release a change's claim and remove it as a user."""
         transaction.leave(claim)
         self.count_out(transaction, closes)
 
     async def _join(self, call: Call, target: Loc | Fd, begin: Callable[[], OpenTransaction]) -> OpenTransaction:
-        """Return the object's transaction once changes may join it. The caller counts as a user."""
+        """Join the object's transaction as a user, waiting until it accepts changes."""
         while True:
             transaction = self._by_gfid.get(target.gfid)
             if transaction is None:
@@ -177,7 +184,7 @@ class OpenTransactions:
                 return transaction
 
     async def _open(self, transaction: OpenTransaction) -> OpenTransaction:
-        """Begin a new transaction. Its first user is the caller."""
+        """Begin a new transaction with the caller as its first user."""
         self._by_gfid[transaction.gfid] = transaction
         transaction.users = 1
         transaction.closing = transaction.single or self._keeps_none or transaction.gfid in self._kept_free
@@ -187,7 +194,7 @@ class OpenTransactions:
                 raise transaction.error
         except BaseException:
             transaction.closing = True
-            if transaction.opened_at:  # it did begin, and then a child raised an exception that is no OSError
+            if transaction.opened_at:  # it began, and then a child raised an exception other than OSError
                 self.count_out(transaction)
             else:
                 transaction.steps.when_over(lambda: self._over(transaction))
@@ -206,11 +213,11 @@ class OpenTransactions:
         transaction.opened.resolve(None)
 
     def may_open(self, gfid: Gfid) -> bool:
-        """True if the object has no transaction, and a new one could stay open."""
+        """Return whether the object has no transaction and a new one could stay open."""
         return not (gfid in self._by_gfid or gfid in self._kept_free or self._keeps_none)
 
     async def open_unlocked(self, transaction: OpenTransaction, claim: Claim) -> OpenTransaction:
-        """Begin a transaction whose lock is put off, and the caller's turn in it."""
+        """Begin a transaction with a deferred lock, and acquire `claim` in it."""
         transaction.enter_at_once(claim)
         if not announce(transaction):
             return await self._open(transaction)
@@ -221,9 +228,11 @@ class OpenTransactions:
         return transaction
 
     def open_newborn(self, transaction: OpenTransaction) -> None:
-        """Begin a transaction of a file while a `create` is making it. No caller waits for this. If a child refuses, as
-        it has another file there, nothing is left of it."""
-        if transaction.gfid in self._by_gfid or self._keeps_none:  # the caller tries once more; or the graph stops
+        """Begin a transaction in the background for a file that a `create` is still making.
+
+        If a child refuses because it has a different file at that name, the transaction is discarded.
+        """
+        if transaction.gfid in self._by_gfid or self._keeps_none:  # a retried create, or the graph is stopping
             return
         self._by_gfid[transaction.gfid] = transaction
         transaction.users = 1
@@ -239,8 +248,7 @@ class OpenTransactions:
             self._keep_open(transaction)
 
     def count_out(self, transaction: OpenTransaction, closes: bool = False) -> None:
-        """One user less. If it was the last, end the transaction, or leave it open for a while if changes may still
-        join."""
+        """Remove one user. After the last, end the transaction unless it may stay open for more changes."""
         transaction.users -= 1
         if closes or transaction.outcome_unknown or not self._afr.copies.quorum.met(transaction.live):
             transaction.closing = True
@@ -249,7 +257,7 @@ class OpenTransactions:
             self._end(transaction)
 
     def _keep_open(self, transaction: OpenTransaction) -> None:
-        """Keep the transaction open as long as it is used, and `post-op-delay-secs` longer."""
+        """Keep the transaction open while it is in use, and for `post-op-delay-secs` afterwards."""
         self._idle[transaction.gfid] = self._now()
         if len(self._idle) > OPEN_MAX:
             self.close_soon(next(iter(self._idle)))
@@ -260,7 +268,7 @@ class OpenTransactions:
     # --- ending ------------------------------------------------------------------------------------------------------
 
     def close_soon(self, gfid: Gfid) -> None:
-        """End an object's transaction as soon as the present changes are done."""
+        """End an object's transaction as soon as its current changes are done."""
         transaction = self._by_gfid.get(gfid)
         if transaction is not None and not transaction.closing:
             transaction.closing = True
@@ -268,15 +276,18 @@ class OpenTransactions:
                 self._end(transaction)
 
     async def close(self, gfid: Gfid) -> None:
-        """The same, and wait for the end. Then no mark and no lock of it is left."""
+        """End an object's transaction and wait until its post-op and unlock are done."""
         transaction = self._by_gfid.get(gfid)
         if transaction is not None:
             self.close_soon(gfid)
             await transaction.over
 
     async def close_before_flush(self, gfid: Gfid) -> None:
-        """End an object's transaction before its children are flushed. The end need not be over by then, unless bytes
-        are to be fsynced: a cluster below tells the error of that only once, to the fsync or to the flush."""
+        """End an object's transaction before the flush is sent to the children.
+
+        A plain, idle transaction need not have finished by then. One that needs an fsync must, because a cluster below
+        reports a sync error only once, to either the fsync or the flush.
+        """
         transaction = self._by_gfid.get(gfid)
         if transaction is not None and not transaction.users and transaction.ends_plainly:
             self.close_soon(gfid)
@@ -285,12 +296,13 @@ class OpenTransactions:
 
     @contextmanager
     def released(self, gfids: Collection[Gfid]) -> Iterator[None]:
-        """While the context lasts, no transaction of these objects stays open, because other work of this client wants
-        to lock them. Open ones end as soon as the present changes are done. Otherwise that work would wait until a
-        child tells this client to give up the lock, and not every child does.
+        """Prevent eager locks on these objects within the block, so that other work of this client can lock them.
 
-        Work that locks the bytes of a file must do so in this context. A lock that was put off (see `unlocked`) is
-        taken only here: outside, that work would get the lock in the middle of a write.
+        Open transactions end as soon as their current changes are done. Otherwise that work would wait for a contention
+        notification, which not every child sends.
+
+        Any work that locks a file's data must use this context. A deferred lock is taken only here, so outside it that
+        work would get the lock in the middle of a write.
         """
         self._kept_free.update(gfids)
         for gfid in gfids:
@@ -307,36 +319,39 @@ class OpenTransactions:
                     del self._kept_free[gfid]
 
     def close_all_soon(self) -> None:
-        """End all transactions as soon as their present changes are done."""
+        """End all transactions as soon as their current changes are done."""
         for gfid in list(self._by_gfid):
             self.close_soon(gfid)
 
     def keep_none(self) -> None:
-        """The same, and leave none open from now on. An afr above may still make changes here while it ends its own
-        transactions."""
+        """End all transactions and keep none open from now on.
+
+        An afr above may still make changes here while it ends its own transactions.
+        """
         self._keeps_none = True
         self.close_all_soon()
 
     def stop(self) -> None:
-        """The graph was closed. Callers that still wait get ENOTCONN."""
+        """Fail waiting callers with ENOTCONN, because the graph has closed."""
         for transaction in list(self._by_gfid.values()):
             transaction.break_off(self._afr.name)
 
     async def close_all(self) -> None:
-        """End all transactions that are open now, and wait for it."""
+        """End all open transactions and wait until they are done."""
         for gfid in list(self._by_gfid):
             await self.close(gfid)
         await self.arrived()
 
     async def arrived(self) -> None:
-        """Wait until the marks and locks of earlier changes are gone on all children. Callers do not wait for this
-        after each change."""
+        """Wait for the background post-ops and unlocks of earlier changes, which their callers did not wait for."""
         for over in list(self._afr.finishing):
             await over
 
     def raise_unsaved(self, gfid: Gfid) -> None:
-        """Raise the error of a failed fsync to the next caller that syncs or closes the file. It is raised once, as a
-        kernel does when it fails to write back."""
+        """Raise a deferred fsync error to the next caller that syncs or closes the file.
+
+        It is raised only once, like a kernel writeback error.
+        """
         error = self._unsaved.pop(gfid, None)
         if error is not None:
             raise error
@@ -360,7 +375,7 @@ class OpenTransactions:
         self._over(transaction)
 
     def _over(self, transaction: OpenTransaction) -> None:
-        """The last phase is done, or the transaction could not begin."""
+        """Unregister a transaction that has finished or failed to begin."""
         gfid = transaction.gfid
         del self._by_gfid[gfid]
         if transaction.unsaved is not None:
@@ -372,8 +387,10 @@ class OpenTransactions:
         transaction.over.resolve(None)
 
     async def _sweep(self) -> None:
-        """End each transaction that has not been used for `post-op-delay-secs`. One that was used stays open as long
-        again, from now on. Reading the clock at each change instead would cost half as much as a child's write."""
+        """End each transaction that has been idle for `post-op-delay-secs`, and renew the others for that long.
+
+        Reading the clock on every change instead would cost half as much as a child's write.
+        """
         delay = self._afr.post_op_delay
         try:
             while self._idle:
@@ -393,11 +410,11 @@ class OpenTransactions:
         finally:
             self._sweeping = False
 
-    # --- questions and news from other parts of the afr --------------------------------------------------------------
+    # --- queries and notifications from other components -------------------------------------------------------------
 
     @property
     def any_open(self) -> bool:
-        """Has a caller changed anything in the last seconds?"""
+        """Whether any transaction is open, which means that there were changes in the last few seconds."""
         return bool(self._by_gfid)
 
     def is_open(self, gfid: Gfid) -> bool:
@@ -408,13 +425,16 @@ class OpenTransactions:
         return transaction is not None and transaction.holds_good_copies()
 
     def goes_on_without_a_child(self, gfid: Gfid) -> bool:
-        """Has the object's transaction dropped a child that is up? It has refused an earlier change."""
+        """Return whether the object's transaction has dropped an online replica, which refused an earlier change."""
         transaction = self._by_gfid.get(gfid)
         return transaction is not None and not self._afr.copies.up <= transaction.live
 
     def contended(self, gfid: Gfid, is_dir: bool) -> None:
-        """Another client wants the lock of an object. If it is a directory, changes lock only single names of it for
-        some time. If two clients took the whole directory from each other at each change, it would cost both more."""
+        """Release an object's eager lock because another client wants it.
+
+        For a directory, operations then lock only individual names for a while. Passing the whole directory back and
+        forth on every operation would cost both clients more.
+        """
         self.close_soon(gfid)
         if is_dir and gfid not in self._kept_free:
             self._contended_at.pop(gfid, None)
@@ -423,8 +443,10 @@ class OpenTransactions:
                 del self._contended_at[next(iter(self._contended_at))]
 
     def may_keep(self, gfid: Gfid) -> bool:
-        """May the changes of a directory share an open transaction, which locks all of it? Not if another client has
-        wanted to change it lately, or if other work of this client wants to lock it. Then changes lock single names."""
+        """Return whether a directory may be eagerly locked as a whole.
+
+        It may not after recent contention, or while other work of this client wants to lock it.
+        """
         if gfid in self._kept_free:
             return False
         since = self._contended_at.get(gfid)
@@ -434,14 +456,13 @@ class OpenTransactions:
         return since is None
 
     def child_turned(self, child: int) -> None:
-        """A child went or came back. In both cases it holds none of the locks."""
+        """Drop a child that went down or came back from all transactions, and end them. It holds none of the locks."""
         for gfid, transaction in list(self._by_gfid.items()):
             transaction.live.discard(child)
             self.close_soon(gfid)
 
     def adopt(self, fd: Fd) -> None:
-        """The `create` has opened `fd`: from now on the transaction of the new file goes through it. So it can end even
-        if the file has lost its name."""
+        """Switch a new file's transaction to the fd that `create` opened, so it can end even after an unlink."""
         transaction = self._by_gfid.get(fd.gfid)
         if transaction is not None and transaction.newborn:
             transaction.newborn, transaction.marked = False, [fd]
@@ -450,13 +471,15 @@ class OpenTransactions:
                 lock.target = fd
 
     def held_through(self, fd: Fd) -> OpenTransaction | None:
-        """The transaction whose locks and marks were made through this fd, if there is one."""
+        """Return the transaction whose lock and pre-op went through this fd, if any."""
         transaction = self._by_gfid.get(fd.gfid)
         return transaction if transaction is not None and transaction.marked[0] is fd else None
 
     def own_marks(self, gfid: Gfid, moment: int) -> Mapping[int, Counters]:
-        """The dirty marks that are there because this client has a transaction open: the dirty counters by child. Empty
-        if the pre-op was not done by `moment`, or if the transaction is about to end."""
+        """Return the dirty counters set by this client's open transaction, by child.
+
+        The result is empty if the pre-op was not done by `moment`, or if the transaction is about to end.
+        """
         transaction = self._by_gfid.get(gfid)
         if transaction is None or transaction.closing or not transaction.announced:
             return {}

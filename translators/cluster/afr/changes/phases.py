@@ -1,15 +1,14 @@
-"""How the steps of a change are run. The steps are a generator that yields phases.
+"""The sans-IO runner for transactions, which are written as generators that yield phases.
 
-Each phase winds one fop to some of the children. The generator yields the phase, and gets back what the children
-answered:
+Each phase sends one fop to some of the children. The generator yields the phase and receives their outcomes:
 
     outcomes = yield Phase("lock", send)
 
-A generator has no socket, clock or task of its own. This has three uses:
+A generator has no socket, clock or task of its own. As a result:
 
-- The same code runs in production, in simulations, and in sweeps through every schedule of failures.
-- Children that answer at once cost no task.
-- If the caller is cancelled, another task goes on with the generator where the caller's task stopped.
+- The same code runs in production, in simulations, and in sweeps over every failure schedule.
+- Children that reply immediately need no task.
+- If the caller is cancelled, another task resumes the generator where it stopped.
 """
 
 from __future__ import annotations
@@ -25,72 +24,72 @@ from volgraph.graph.tasks import Tasks
 R = TypeVar("R")
 
 Outcomes: TypeAlias = dict[int, Outcome[Any]]
-"""How the fop of a phase ended, by the index of the child."""
+"""The outcomes of a phase, by child index."""
 
 
 @define
 class Phase:
-    """One step: `send` starts a fop on some children, without waiting for them."""
+    """One step of a transaction. `send` starts a fop on some children without waiting for them."""
 
     name: str
     send: Callable[[], Answers[Any]]
     withdraw: Callable[[], object] | None = None
-    """For a step that may take for ever, such as waiting for a lock: makes the children answer now."""
+    """For a step that may block indefinitely, such as a lock request: makes the children reply now."""
     before: Collection[int] = ()
-    """Children that took the same step in an earlier phase. They count towards a quorum here."""
+    """Children that completed the same step in an earlier phase. They count towards the quorum."""
 
 
 def sent(name: str, answers: Answers[Any]) -> Phase:
-    """A phase whose fop was wound already. A generator that has got `flawless` answers need not yield at all."""
+    """Return a phase for a fop that was already sent. With `flawless` answers a generator need not yield at all."""
     return Phase(name, lambda: answers)
 
 
 Phases: TypeAlias = Generator[Phase, Outcomes, R]
-"""The steps of a change or of a part of it, in their order. `R` is what the generator returns."""
+"""A generator of the phases of a change, or of part of one, that returns `R`."""
 
 
 FINISHERS_MAX = 100
-"""How many tasks of the graph may follow each other in finishing the same phases. Each one follows a cancelled one."""
+"""The maximum number of successive tasks that take over the same phases, each after a cancellation."""
 
 Wait = Callable[[Answers[Any], Phase], Awaitable[list[Outcome[Any]]]]
-"""Waits for the outcomes of a phase. It may leave laggards behind: their outcomes are errors then."""
+"""Waits for the outcomes of a phase. It may abandon stragglers, whose outcomes are then errors."""
 
 
 @define(eq=False, repr=False)
 class Steps:
     """Runs phases, one generator at a time.
 
-    If the caller is cancelled, the phases are still finished: a task of the graph goes on with the present phase and
-    with the answers that are on their way.
+    The phases complete even if the caller is cancelled: a task of the graph takes over the current phase and its
+    outstanding replies.
     """
 
     index: dict[Translator, int]
     tasks: Tasks
     finishing: set[ReplyFuture[None]]
-    """Shared by all `Steps` of the afr: their `over`, while a task of the graph finishes their phases."""
+    """The `over` futures of all the afr's `Steps` that are being finished in the background."""
     wait: Wait | None = None
-    """None: wait until all children have answered."""
+    """How to wait for a phase; None waits for all children."""
     phase: Phase | None = None
-    """The present phase. None before the first one and after the last one."""
+    """The current phase. None before the first and after the last."""
     abandoned: bool = False
-    """The caller was cancelled. A change that has not begun yet need not begin."""
+    """Whether the caller was cancelled. A change that has not started need not start."""
     over: ReplyFuture[None] | None = None
-    """Settled when a task of the graph has finished the phases. None if no such task was needed."""
+    """Settled when a background task has finished the phases. None if no such task was needed."""
     ended: bool = False
-    """The generator has returned."""
+    """Whether the generator has returned."""
     _phases: Phases[object] | None = None
     _finishers: int = 0
     _answers: Answers[Any] | None = None
     _bug: Exception | None = None
 
     async def run(self, phases: Phases[object]) -> None:
-        """Run all phases. If a child raises anything but an OSError, the exception is raised after the last phase."""
+        """Run all phases. A child's exception other than `OSError` is raised after the last phase."""
         self._begin(phases)
         if not self._through_at_once():
             await self._run()
 
     def start(self, phases: Phases[object]) -> None:
-        """Run all phases without a caller that waits. This takes a task only if a child does not answer at once."""
+        """Run all phases in the background. A task is started only if a child does not reply immediately."""
         self._begin(phases)
         if not self._through_at_once():
             self._start_finisher()
@@ -101,7 +100,7 @@ class Steps:
         self.ended = self.phase is None
 
     def _through_at_once(self) -> bool:
-        """Run the phases while the children answer at once. True: the last phase is done."""
+        """Run phases for as long as the children reply immediately. Return whether all are done."""
         while self.phase is not None:
             self._answers = self.phase.send()
             if not self._answers.ready:
@@ -112,7 +111,7 @@ class Steps:
     async def _run(self) -> None:
         try:
             await self._proceed()
-        except Exception:  # a bug in the phases themselves: the present phase stays the present one
+        except Exception:  # a bug in the generator itself: the current phase stays set
             raise
         except BaseException:  # the caller was cancelled
             self.abandoned = True
@@ -120,12 +119,12 @@ class Steps:
                 self.phase.withdraw()
             self._start_finisher()
             raise
-        bug, self._bug = self._bug, None  # raised only once: more phases of the same transaction may follow
+        bug, self._bug = self._bug, None  # raise it only once, since the transaction may run more phases
         if bug is not None:
             raise bug
 
     def _start_finisher(self) -> None:
-        """Finish the phases in a task of the graph. If a child raises anything but an OSError, the graph reports it."""
+        """Finish the phases in a task of the graph, which reports any exception other than `OSError`."""
         if self.over is None:
             self.over = ReplyFuture()
             self.finishing.add(self.over)
@@ -136,12 +135,11 @@ class Steps:
     async def _finish(self) -> None:
         try:
             await self._proceed()
-        except Exception as bug:  # a bug in the phases themselves: they cannot go on
+        except Exception as bug:  # a bug in the generator itself, which cannot continue
             self._bug, self.phase = self._bug or bug, None
 
     def _finisher_ended(self) -> None:
-        """Either all phases are done, or this task was cancelled too, by a program that cancels all its tasks. Then
-        start another one."""
+        """Complete `over`, or start another task if this one was cancelled too, as when all tasks are cancelled."""
         assert self.over is not None
         if self.phase is not None and not self.tasks.closed and self._finishers < FINISHERS_MAX:
             self._start_finisher()
@@ -151,20 +149,20 @@ class Steps:
             self.tasks.surface(self._bug)
 
     def when_over(self, callback: Callable[[], None]) -> None:
-        """Call back when all phases are done: at once, if no task of the graph was needed. To be used after `run`."""
+        """Call `callback` when all phases are done; immediately if no background task was needed. Use after `run`."""
         if self.over is None:
             callback()
         else:
             self.over.when_settled(callback)
 
     async def _proceed(self) -> None:
-        """Run the phases from the present one on. After a cancellation another task calls this again."""
+        """Run the phases from the current one on. After a cancellation, another task calls this again."""
         while self.phase is not None:
             if self._answers is None:
                 self._answers = self.phase.send()
             try:
                 outcomes = await (self._answers.all() if self.wait is None else self.wait(self._answers, self.phase))
-            except Exception as bug:  # a bug in a child: its outcome is an error, and the phases go on
+            except Exception as bug:  # a bug in a child: its outcome is an error, and the phases continue
                 self._bug, outcomes = self._bug or bug, self._answers.outcomes
             self._take(outcomes)
 

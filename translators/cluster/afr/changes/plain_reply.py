@@ -1,5 +1,7 @@
-"""The reply to a change of names where nothing is unusual: every copy was good, and has done the same at once. That is
-nearly always so on local disks, and then there is nothing to judge."""
+"""The fast path for entry operations in which every replica was good and replied immediately and identically.
+
+This is nearly always the case on local disks, and leaves nothing to evaluate.
+"""
 
 from __future__ import annotations
 
@@ -15,18 +17,20 @@ R = TypeVar("R")
 
 
 def plain_reply(transaction: Transaction, call: Call, generation: int, replies: Sequence[Any]) -> Any | None:
-    """The reply for the caller, out of one from each child. None: they have to be judged (see `Change`). `generation`
-    is that of `Copies` when the fop was wound."""
+    """Choose the caller's reply from one per child, or return None if `Change` must evaluate them.
+
+    `generation` is the membership epoch in which the fop was sent.
+    """
     afr, everywhere, first = transaction.afr, transaction.good_in_all, replies[0]
     copies = afr.copies
     if type(first) is Removed:
-        told = afr.choice.of(everywhere, transaction.gfids[0]) if call.attributes else 0  # else all say the same
+        told = afr.choice.of(everywhere, transaction.gfids[0]) if call.attributes else 0  # else all are identical
         return without_stood(call, replies[told])
     gfid = first.iatt.gfid
     for reply in replies:
         if reply.iatt.gfid != gfid:
             return None
-    if type(first) is not Made:  # a copy that has missed a write would tell old attributes of what was moved
+    if type(first) is not Made:  # a replica that missed a write would report stale attributes after a rename
         is_good = copies.known_readable(gfid) == everywhere
         return without_stood(call, replies[afr.choice.of(everywhere, gfid)]) if is_good else None
     if gfid != call.asked("gfid-req") or copies.keys.arbiters or copies.keys.said_to_stand_in(call.xdata):
@@ -39,7 +43,7 @@ def plain_reply(transaction: Transaction, call: Call, generation: int, replies: 
 
 
 def without_stood(call: Call, reply: R) -> R:
-    """The reply without the answer to a question that only this afr has asked."""
+    """Remove the pre-images from a reply if only this afr, and not the caller, asked for them."""
     xdata: Xdata | None = reply.xdata  # type: ignore[attr-defined]
     if type(xdata) is Standing and call.xdata is None:
         reply.xdata = None  # type: ignore[attr-defined]

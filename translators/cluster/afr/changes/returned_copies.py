@@ -1,15 +1,16 @@
-"""Copies of a file that have missed changes and are back, but are not healed yet. They take part in new changes.
+"""Writes to stale copies on replicas that are back online but not yet healed.
 
-A person may have edited such a copy while it was away. So before its first new change it is compared with the record of
-what it held when it missed the first one:
+Such a copy takes new writes, but it may have been edited out of band while the replica was offline. Before its first
+new write it is therefore compared with its journaled pre-image:
 
-- The copy still holds that. Then the record says from now on that the volume itself writes this copy, so no later
-  difference counts as the work of a person.
-- The copy holds what a good copy holds now: the same. It was healed while the copy that has the record was away.
-- The copy holds something else. Then a person has edited it. It takes no part until a heal has kept these bytes.
+- If it matches, the journal is updated to say that the volume writes this copy, so later differences are not mistaken
+  for an edit.
+- If it matches a good copy's current state, the same applies. It was healed while the replica with the journal was
+  offline.
+- Otherwise it was edited out of band, and is excluded until a heal has saved its contents.
 
-As in every phase, a child that cannot be reached takes no further part, as it has dropped its locks; nor does one that
-refuses the new record. If no other child is left, the returned copies take no part either.
+As in every phase, an unreachable child is dropped because it has lost its locks, and so is one that refuses the journal
+update. If only stale copies then remain, they are dropped too.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from .phases import Outcomes, Phase, Phases
 
 
 class Announced(Protocol):
-    """The part of a `Transaction` that is used here, after its pre-op."""
+    """The interface of `Transaction`, after its pre-op, that this check uses."""
 
     afr: ReplicaSet
     call: Call
@@ -46,9 +47,11 @@ class Announced(Protocol):
 
 
 def look_at_returned(transaction: Announced, behind: Collection[int], records: Mapping[int, Record]) -> Phases[None]:
-    """Compare the copies `behind`, which lack bytes or attributes, with what the other copies have on record of them.
-    Those that a person has edited take no further part. `records`: the marks of those that are not complete. They
-    tell if a heal has made a copy after the others have recorded its state."""
+    """Compare the stale copies `behind` with their pre-images, and drop those that were edited out of band.
+
+    `records` holds the changelogs of the partial copies, which show whether a heal created a copy after its pre-image
+    was journaled.
+    """
     target = transaction.marked[0]
     tags = {child: copy_tag(transaction.afr.copies.keys.pending[child]) for child in behind}
     asking = transaction.call.with_xdata({MISSED_KEY: page_of(target.gfid)})
@@ -63,13 +66,13 @@ def look_at_returned(transaction: Announced, behind: Collection[int], records: M
     outcomes = yield transaction.phase("look", transaction.live, ask)
     _leave(transaction, {child: each for child, each in outcomes.items() if each.errno == errno.ENOTCONN}, behind)
     witnesses = {child for child, outcome in outcomes.items() if outcome.ok and child not in tags}
-    stood: dict[str, Stood] = {}  # by copy, what it held when it missed its first change
+    stood: dict[str, Stood] = {}  # by replica tag, its state when it first missed a change
     for witness in sorted(witnesses):
         for entry in unpack(outcomes[witness].reply.values.get(MISSED_KEY)):
             if not entry.name:
                 stood[entry.copy] = stood.get(entry.copy, entry.stood).joined(entry.stood)
     holds = transaction.afr.suspects.holds
-    # An earlier transaction has compared a copy that is ours.
+    # A copy journaled as written by the volume was compared in an earlier transaction.
     compared = [child for child, tag in tags.items() if tag in stood and not stood[tag].is_ours and child in outcomes]
     iatts = {child: outcomes[child].reply.iatt for child in compared if outcomes[child].ok}
     differing = [
@@ -97,7 +100,7 @@ def _ask_for_attributes(transaction: Announced, to: Answers[Any], nodes: Sequenc
 
 
 def _leave(transaction: Announced, failed: Outcomes, behind: Collection[int]) -> None:
-    """Go on without the children that failed; without the copies `behind`, too, if no other child is left."""
+    """Drop the children that failed, and also the stale copies `behind` if no other child remains."""
     transaction.failures += failed.values()
     transaction.live -= failed.keys()
     if failed and transaction.live <= frozenset(behind):
@@ -105,7 +108,7 @@ def _leave(transaction: Announced, failed: Outcomes, behind: Collection[int]) ->
 
 
 def _record_as_ours(transaction: Announced, witnesses: Collection[int], tags: Sequence[str]) -> Phases[Outcomes]:
-    """Put on record that the volume itself writes these copies from now on."""
+    """Journal that the volume itself writes these copies from now on."""
     target, afr = transaction.marked[0], transaction.afr
     transaction.missed.setdefault(target.gfid, []).extend(Missed(b"", tag, ours(target.gfid)) for tag in tags)
     values = {key: ZEROS for key in afr.copies.keys.pending if copy_tag(key) in tags}

@@ -1,28 +1,28 @@
-"""The write transaction: how an object is changed on all its copies.
+"""The write transaction, which changes an object on all replicas.
 
-It carries one change (see `change`). The changes of one file's contents, or of one directory's names, share an open
-transaction (see `open_transactions`). Each phase is sent to all copies at once:
+A transaction carries one `Change`, or several if it is an `OpenTransaction` on a file's data or a directory's entries.
+Each phase is sent to all replicas concurrently:
 
-    phase      on disk after it
+    phase      on disk afterwards
     lock       nothing
-    pre-op     on every copy `trusted.afr.dirty` is one higher: a change is under way
-    changes    the new bytes, names or attributes
-    post-op    no dirty mark; the copies that have the change blame those that missed it
-    unlock     the same
+    pre-op     `trusted.afr.dirty` is incremented on every replica: a change is in flight
+    changes    the new data, entries or attributes
+    post-op    no dirty flag; replicas that applied the change blame those that missed it
+    unlock     unchanged
 
-The answers to the pre-op also tell which copies were blamed before: only the others are good. Overwritten bytes are
-fsynced before the post-op.
+The pre-op replies also show which replicas were already blamed; only the others are good. Overwritten data is fsynced
+before the post-op.
 
-The caller gets its answer after the unlock, or before the post-op if every copy has done the same over the wire (see
-`one_message`). In an open transaction it gets the answer earlier, right after its change,
-and so the blame is written right after the change, too. In both cases the blame is on disk before the answer.
+The caller gets its reply after the unlock, or before the post-op if all replicas had the same result and accept
+compound calls. In an open transaction it gets the reply right after its change, so the blame is written then too.
+Either way, blame is on disk before the caller gets its reply.
 
-If a copy's reply to the change is lost, the copy may have the change or not. The other copies decide:
+A replica whose reply is lost may or may not have applied the change. The other replicas decide:
 
-- If a quorum has the change, and a good copy is among them, the change succeeded. The copy whose reply was lost is
-  blamed, takes no further part, and keeps its dirty mark.
-- Else the outcome is unknown. The caller gets an error that says so, and all copies keep their dirty marks until a
-  healer has compared them. No copy is blamed for that change.
+- If a quorum that includes a good replica applied it, the change succeeded. The replica whose reply was lost is blamed,
+  is dropped from the transaction, and keeps its dirty flag.
+- Otherwise the outcome is unknown, and the caller gets an error that says so. No replica is blamed for the change, and
+  all keep their dirty flags until a healer has compared them.
 """
 
 from __future__ import annotations
@@ -49,91 +49,93 @@ from .phases import Outcomes, Phase, Phases, Steps, sent
 from .returned_copies import look_at_returned
 
 LATE_OBJECTS_MAX = 3
-"""How often a transaction takes its locks anew because a child has got the object only now."""
+"""How many times a transaction retakes its locks because the object has only just appeared on a replica."""
 
 
 @define(eq=False, repr=False)
 class Transaction:
-    """What is locked and known while an object is changed. Children are given by their index."""
+    """The locks and replica state held while an object is changed. Replicas are identified by child index."""
 
     afr: ReplicaSet
     kind: Kind
     locks: Sequence[Lock]
-    """Empty while the lock is put off (see `unlocked`)."""
+    """The locks to hold. Empty while the lock is deferred."""
     marked: Sequence[Loc | Fd]
-    """The objects that carry the changelog: the file, or the directories whose names change."""
+    """The objects that carry the changelog: the file, or the directories whose entries change."""
     own_mark: bool = field(kw_only=True, default=False)
-    """The marks stand under a key that only volgraph reads (see `changelog`)."""
+    """Whether the dirty flag goes under `Keys.own_dirty`, which only volgraph reads."""
 
     gfids: list[Gfid] = field(init=False)
-    """Those of `marked`."""
+    """The gfids of `marked`."""
     call: Call = field(init=False)
-    """For locks and the changelog. It belongs to no client, because locks and marks must outlive the connection that
-    asked for the change."""
+    """The call for locks and changelog updates.
+
+    It belongs to no client, because locks and counters must outlive the connection that requested the change.
+    """
     steps: Steps = field(init=False)
     began: int = field(init=False)
-    """The value of `Copies.moment` at the beginning."""
+    """The value of `Copies.moment` when the transaction was created."""
     live: set[int] = field(init=False)
-    """The children that still take part: none of them has gone, failed a phase or missed a change."""
+    """The participating replicas: those that have not disconnected, failed a phase or missed a change."""
     good: frozenset[int] = field(init=False)
-    """The children whose copies are good for this kind of change."""
+    """The replicas that are good for this kind of change."""
     good_in_all: frozenset[int] = field(init=False)
-    """The good children that no copy blames for any kind of change. Their replies also tell the right attributes."""
+    """The good replicas that are not blamed for any kind of change, so their replies have correct attributes."""
     behind: frozenset[int] = field(init=False, default=NOBODY)
-    """For names: the children that take part though they are not good for this directory (docs/replication.md)."""
+    """For entry operations: participating replicas that are stale for this directory (see docs/replication.md)."""
     blamed: frozenset[int] = field(init=False, default=frozenset())
-    """The children that missed a change which succeeded."""
+    """The replicas that missed a successful change."""
     on_record: frozenset[int] = field(init=False, default=frozenset())
-    """Those of `blamed` against which a quorum has the blame on disk."""
+    """The replicas in `blamed` whose blame is stored on a quorum."""
     announced: bool = field(init=False, default=False)
-    """The pre-op was sent, perhaps not to all children: the post-op has to take its marks back."""
+    """Whether the pre-op was sent, perhaps not to all replicas, so that the post-op must clear its dirty flags."""
     outcome_unknown: bool = field(init=False, default=False)
-    """The outcome of some change is unknown: the marks of the pre-op stay until a healer has compared the copies."""
+    """Whether a change's outcome is unknown. The dirty flags then stay until a healer has compared the replicas."""
     moved: Loc | None = field(init=False, default=None)
-    """An object that some copies did not move to its new directory, once this is on record on the object itself."""
+    """The object of a cross-directory rename that some replicas missed, once that is recorded on the object."""
     unstable: bool = field(init=False, default=False)
-    """Bytes were overwritten, and not fsynced yet."""
+    """Whether data was overwritten and not yet fsynced."""
     unsaved: OSError | None = field(init=False, default=None)
-    """Why the fsync failed: the written bytes may be on no disk."""
+    """The error of a failed fsync. The written data may not be on any disk."""
     error: OSError | None = field(init=False, default=None)
-    """Why the transaction could not begin, or why too few copies have the blame on disk."""
+    """Why the transaction could not begin, or why fewer than a quorum stored the blame."""
     size: int | None = field(init=False, default=None)
-    """The size of the file, if it is known. Appended bytes go there."""
+    """The size of the file if known, which is the offset for appends."""
     failures: list[Outcome[Any]] = field(init=False, factory=list)
-    """The outcomes of the children that failed a phase."""
+    """The outcomes of the replicas that failed a phase."""
     granted: list[tuple[Lock, int]] = field(init=False, factory=list)
-    """Which child holds which lock."""
+    """The (lock, replica) pairs that are held."""
     missed: dict[Gfid, list[Missed]] = field(init=False, factory=dict)
-    """What exactly the blamed copies missed, by the object that carries the blame. It goes out with the next xattrop of
-    that object."""
+    """Queued journal entries, by the object that carries the blame. They are sent with that object's next xattrop."""
     stand_ins: frozenset[int] = field(init=False, default=NOBODY)
-    """For the bytes of a file: the copies that are to hold none. They get no change, and count as witnesses."""
+    """For data changes: the file's arbiters. They get no writes but count towards the quorum."""
     pre_op_sent: Answers[Any] | None = field(init=False, default=None)
-    """The answers, if lock and pre-op were sent before `begin`."""
+    """The pre-op replies, if the lock and pre-op were sent before `begin`."""
     _own_marks: int = field(init=False, default=1)
-    """For names: how many dirty marks of this client its pre-op meets on a directory, at most."""
+    """For entry operations: the most dirty counts on a directory that can belong to this client at its pre-op."""
     _left_marked: Mapping[int, Record] = field(init=False, default={})
-    """The children that have more dirty marks than these, with their marks."""
+    """The changelogs of the replicas whose dirty count exceeds `_own_marks`."""
     _asked: bool = field(init=False, default=False)
-    """A child has answered the pre-op."""
+    """Whether any replica has replied to the pre-op."""
     _not_found: dict[int, Loc | Fd] = field(init=False, factory=dict)
-    """By child, the object that it did not find when it was to lock it. Before the pre-op it is checked why."""
+    """By replica, the object that it did not find when locking. The cause is checked before the pre-op."""
     _unblamed: frozenset[int] = field(init=False)
-    """The children that were not blamed for this kind of change when the transaction began. Suspects may be among
-    them."""
+    """The replicas not blamed for this kind of change when the transaction began, including unclean ones."""
     _lacking_bytes: frozenset[int] = field(init=False, default=frozenset())
-    """The children that are blamed for bytes that they missed before this transaction."""
+    """The replicas blamed for data that they missed before this transaction."""
     _returned: frozenset[int] = field(init=False, default=frozenset())
-    """These, and the children that are blamed for attributes: their size or mtime may be on record."""
+    """The replicas blamed for data or metadata before this transaction. Their size or mtime may be journaled."""
     _incomplete: Mapping[int, Record] = field(init=False, default={})
-    """The children that say of themselves that they have only a part of the file, with their marks."""
+    """The changelogs of the replicas whose copies are flagged as partial."""
     _refusing: frozenset[int] = field(init=False, default=frozenset())
-    """The children that are in reach, and have refused bytes, as a full disk does. They may hold the first of several
-    changes, or a part of one. They are told so together with the blame."""
+    """Reachable replicas that refused data, as a full disk does, and are not yet flagged as partial.
+
+    They may hold the first of several changes, or part of one. They are flagged when the blame is written.
+    """
     refused_bytes: frozenset[int] = field(init=False, default=frozenset())
-    """The same, also after they were told. They get no later change of this transaction, and need not be told again."""
+    """All reachable replicas that refused data in this transaction. They get no further changes and no second flag."""
     _last_call: Call | None = field(init=False, default=None)
-    """The last call that `owned` was asked for, and what it returned."""
+    """The last call passed to `owned`. `_last_call_owned` caches the result."""
     _last_call_owned: Call = field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -143,24 +145,24 @@ class Transaction:
         self.began = self.afr.copies.moment
         self.live = set(self.afr.copies.up)
         self._unblamed = frozenset(self.live)
-        for gfid in self.gfids:  # a child that blames a copy may be down now, but this client has heard it before
+        for gfid in self.gfids:  # a replica that blames another may be down now, but the cache remembers
             self._unblamed &= self.afr.copies.last_readable(gfid) or self._unblamed
         self.good = self.good_in_all = self.afr.suspects.prefer_trusted(self._unblamed)
         if len(self.locks) > 1:
             self.locks = sorted(self.locks, key=lambda lock: lock.order)
 
     def _know_owner(self) -> None:
-        """Begin as a lock owner that no other transaction has had."""
+        """Switch to a lock owner that no other transaction has used."""
         self.call = Call(lk_owner=self.afr.copies.new_lock_owner(), attributes=False)
 
     def new_steps(self) -> Steps:
-        """Runs phases of this transaction."""
+        """Return a new runner for phases of this transaction."""
         afr = self.afr
         wait = afr.laggards.wait_policy(self._good_by_now) if afr.laggard_timeout else None
         return Steps(afr.copies.index, afr.tasks, afr.finishing, wait)
 
     def _good_by_now(self) -> frozenset[int]:
-        """`good` without the copies that have missed a change of another kind since."""
+        """Return `good` without the replicas that have since missed a change of another kind."""
         good = self.good
         for gfid in self.gfids:
             good = good & self.afr.copies.last_readable(gfid) or good
@@ -168,30 +170,35 @@ class Transaction:
 
     @property
     def needs_blamed_copy(self) -> bool:
-        """For names: each copy has missed some, or those that have not are no quorum."""
+        """For entry operations: whether every replica is blamed, or the good ones are not a quorum."""
         return not self._unblamed or (bool(self.behind) and not self.afr.copies.quorum.met(self.good & self.live))
 
     @property
     def in_doubt(self) -> bool:
-        """For names: another client is changing some, or has died while it did. So good copies may differ."""
+        """For entry operations: whether good replicas may differ because of another client's unfinished operation.
+
+        That client may be active or may have died.
+        """
         if not self._left_marked or self.good.isdisjoint(self._left_marked):
             return False
         return len(self.good & self.live) > 1 or self.has_unblamed_away
 
     @property
     def has_unblamed_away(self) -> bool:
-        """For a transaction `in_doubt`: a server is away that will count as a good copy when it is back."""
+        """For a transaction `in_doubt`: whether an offline server would count as a good replica when it returns."""
         away = set(range(len(self.afr.children))) - self.afr.copies.up if self.afr.servers else ()
         return any(not marks.pending[child][Kind.ENTRY] for marks in self._left_marked.values() for child in away)
 
     @property
     def witnesses(self) -> frozenset[int]:
-        """The stand-ins that take part."""
+        """The participating arbiters."""
         return self.stand_ins & self.live
 
     def owned(self, call: Call, asks: Xdata | None = None) -> Call:
-        """The same call with this transaction as lock owner, and with the questions `asks`. The last result is kept,
-        because most changes of a file come from one caller."""
+        """Return `call` with this transaction as lock owner and the xdata `asks` added.
+
+        The last result is cached, because most changes to a file come from one caller.
+        """
         if self.afr.is_inner and self.kind is not Kind.ENTRY and call.client not in self.afr.mirrors_above:
             asks = {**(asks or {}), BYPASS_KEY: 1}
         if asks:
@@ -203,8 +210,10 @@ class Transaction:
     # --- lock --------------------------------------------------------------------------------------------------------
 
     def begin(self) -> Phases[bool]:
-        """Lock and pre-op. Returns False if the transaction could not begin: `error` says why, and no lock and no mark
-        is left. Raises ENOTCONN if too few children are up."""
+        """Lock and pre-op. Raise ENOTCONN if there is no quorum.
+
+        Return False if the transaction could not begin. `error` then says why, and no lock or dirty flag remains.
+        """
         if self.pre_op_sent is None and not self._enough(self.live):
             raise fail(errno.ENOTCONN, f"{self.afr.name}: too few children are up")
         if self.afr.servers and may_lock_and_mark(self.afr, self.gfids) and not self._may_go_unannounced():
@@ -224,14 +233,17 @@ class Transaction:
         return True
 
     def begin_in_one_message(self) -> Phases[bool]:
-        """Lock and pre-op. False: a child has refused, and no lock or mark is left. The transaction may begin again,
-        step by step."""
+        """Lock and pre-op in one compound call.
+
+        Return False if a replica refused. No lock or dirty flag then remains, and the transaction may begin again
+        stepwise.
+        """
         self._count_own_marks()
         for child, changelog in (yield from lock_and_mark(self)):
             self.announced = True
             self._read_blame(child, changelog)
         if not self.announced:
-            yield from self._unlock()  # what `lock_and_mark` could not give back
+            yield from self._unlock()  # whatever `lock_and_mark` could not release
             self._know_owner()
         return self.announced
 
@@ -249,8 +261,11 @@ class Transaction:
         return self._may_go_unannounced() or (yield from self._pre_op())
 
     async def run(self, phases: Phases[object]) -> None:
-        """Run phases of this transaction. An exception in the midst of them is a bug in this program, and is raised.
-        Then the outcome counts as unknown, and all locks are given back."""
+        """Run phases of this transaction.
+
+        An exception in the middle of them is a bug and is propagated. The outcome then counts as unknown, and all locks
+        are released.
+        """
         try:
             await self.steps.run(phases)
         except Exception:
@@ -260,8 +275,7 @@ class Transaction:
             raise
 
     def _lock(self) -> Phases[None]:
-        """Take each lock on all children at once. If another client holds one, give all back, and wait for all of them
-        in order."""
+        """Try each lock on all replicas concurrently. On contention, release all and block for them in order."""
         for lock in self.locks:
             answers: Answers[Any] = Answers()
             asked = sorted(self.live - self.afr.laggards.fences.keys())
@@ -271,7 +285,7 @@ class Transaction:
                 continue
             outcomes = yield sent("lock", answers)
             failed = {child: outcome.errno for child, outcome in outcomes.items() if outcome.error is not None}
-            fenced = self.afr.laggards.fenced  # a fenced child may still grant the lock
+            fenced = self.afr.laggards.fenced  # a fenced replica may still grant the lock
             self.granted += [(lock, child) for child in outcomes if child not in failed or child in fenced]
             busy = {child for child, code in failed.items() if code == errno.EAGAIN}
             if busy:
@@ -281,11 +295,11 @@ class Transaction:
             self._drop_refusing(lock.target, outcomes)
 
     def _wait_for_locks(self, contended: Lock, busy: Collection[int], free: Collection[int]) -> Phases[None]:
-        """Take one lock on one child at a time. All clients keep the same order, so no two of them wait for each other.
+        """Acquire the locks one replica at a time. All clients use the same order, which prevents deadlock.
 
-        `contended` is the lock that another client holds. It was `free` on some children and `busy` on others. Perhaps
-        the busy ones are laggards of that client, and keep its lock. So the free ones count as holders: if they are a
-        quorum, the busy ones are waited for only as long as laggards are.
+        `contended` is the lock that another client holds; it was `free` on some replicas and `busy` on others. The busy
+        ones may be stragglers on which that client's fence keeps the lock. The free ones therefore count as holders: if
+        they are a quorum, the busy ones are waited for only as long as stragglers are.
         """
         for lock, child in [(lock, child) for lock in self.locks for child in sorted(self.live)]:
             if self.steps.abandoned:
@@ -303,29 +317,31 @@ class Transaction:
             self._drop_refusing(lock.target, outcomes)
 
     def _drop_refusing(self, target: Loc | Fd, outcomes: Outcomes) -> None:
-        """Go on without the children that refused the lock."""
+        """Drop the replicas that refused the lock, noting those that lack the object."""
         absent = [child for child, outcome in outcomes.items() if outcome.errno in (errno.ESTALE, errno.ENOENT)]
         self._not_found |= dict.fromkeys(absent, target)
         self._drop_stale(outcomes)
 
     def _drop_stale(self, outcomes: Outcomes) -> None:
-        """Go on without the children that failed. ENOENT becomes ESTALE, because the object was given by its gfid.
-        ESTALE makes the caller look up the path again."""
+        """Drop the replicas that failed.
+
+        ENOENT becomes ESTALE because the object was addressed by gfid. That makes the caller resolve the path again.
+        """
         for outcome in outcomes.values():
             if outcome.errno == errno.ENOENT:
                 outcome.error = fail(errno.ESTALE, outcome.child.name)
         self.drop(outcomes)
 
     def _found_late(self) -> Phases[bool]:
-        """Some children do not have an object that is locked on others. There are three cases:
+        """Find out why some replicas lack an object that is locked on others.
 
-        - They missed that it was made. Then the others go on without them.
-        - Another client removed it everywhere while this transaction waited for the lock. A child grants such a lock
-          all the same. If the change went on with the children that still answer, it would blame copies that missed
-          nothing.
-        - Another client was making it, and these children were the last to do so. They have it by now. For the same
-          reason the change must not go on without them. Returns True: all locks are given back, and must be taken
-          again.
+        - They missed its creation. The others continue without them.
+        - Another client removed it everywhere while this transaction waited for the lock, which a brick grants anyway.
+          Continuing on those bricks would blame replicas that missed nothing.
+        - Another client was creating it, and these replicas were the last to do so. They have it now, and for the same
+          reason the change must include them.
+
+        In the last case, release all locks and return True, so that the caller takes them again.
         """
         late: set[int] = set()
         absent, self._not_found = self._not_found, {}
@@ -349,20 +365,22 @@ class Transaction:
             to.wind(children, Translator.stat, self.call, target)
 
     def _may_go_unannounced(self) -> bool:
-        """With `optimistic-change-log`, names and attributes are changed without a pre-op while all copies take part
-        and are known to be good."""
+        """Return whether `optimistic-change-log` lets this transaction skip the pre-op.
+
+        That applies to entry and metadata changes while all replicas participate and are known to be good.
+        """
         copies = self.afr.copies
         if self.kind is Kind.DATA or not self.afr.optimistic_change_log or len(self.live) < len(copies.keys.pending):
             return False
         return all(copies.known_readable(gfid) == self.live for gfid in self.gfids)
 
     def _may_go_on(self) -> bool:
-        """False, with `error` set, if the caller was cancelled, too few children are left, or no good copy is."""
+        """Return False and set `error` if the caller was cancelled, or no quorum or no good replica remains."""
         if self.steps.abandoned:
             self.error = self.error or fail(errno.ECANCELED, self.afr.name)
             return False
         if self.good and self.good.isdisjoint(self.live):
-            index = self.afr.copies.index  # another copy may have failed only because it lacks the object
+            index = self.afr.copies.index  # a stale replica may have failed only because it lacks the object
             of_good = [failure for failure in self.failures if index[failure.child] in self.good]
             self.error = combined_error(of_good or self.failures)
             return False
@@ -381,8 +399,10 @@ class Transaction:
     # --- pre-op ------------------------------------------------------------------------------------------------------
 
     def _pre_op(self) -> Phases[bool]:
-        """Mark each object as changing, and read which copies are blamed. Returns False if the change may not go on.
-        Then the marks are taken back, and the locks given back."""
+        """Set the dirty flag on each object and read the existing blame.
+
+        Return False, after clearing the flags and unlocking, if the change may not proceed.
+        """
         self.announced = True
         self._count_own_marks()
         values = self.announcement
@@ -401,14 +421,14 @@ class Transaction:
         return True
 
     def _count_own_marks(self) -> None:
-        """The pre-op is about to be sent."""
+        """Register this transaction's dirty flags on directories, just before the pre-op is sent."""
         for gfid in self.gfids if self.kind is Kind.ENTRY else ():
             own = self.afr.copies.announcing.setdefault(gfid, set())
             own.add(self)
             self._own_marks = max(self._own_marks, len(own))
 
     def _disown_marks(self) -> None:
-        """The marks are about to be taken back, or are left to a healer."""
+        """Unregister this transaction's dirty flags, which are about to be cleared or left to a healer."""
         announcing = self.afr.copies.announcing
         for gfid in self.gfids if announcing else ():
             if (own := announcing.get(gfid)) is not None:
@@ -417,12 +437,11 @@ class Transaction:
                     del announcing[gfid]
 
     def _read_blame(self, child: int, changelog: Mapping[str, bytes]) -> None:
-        """Take in which copies one child blames, and whether it is complete itself. `changelog` is its answer to the
-        pre-op."""
+        """Record from a replica's pre-op reply whom it blames and whether its own copy is partial."""
         keys = self.afr.copies.keys
         if changelog == self.announcement and not keys.arbiters:
             self.stand_ins, self._asked = NOBODY, True
-            return  # it blames no copy, and no other change is announced
+            return  # it blames nobody, and no other change is in flight
         record = Record.read(keys, changelog)
         lacks = [*enumerate(record.pending)]
         if self.kind is Kind.ENTRY and record.dirty[Kind.ENTRY] > self._own_marks:
@@ -430,7 +449,7 @@ class Transaction:
         if self.kind is Kind.DATA and record.stand_ins:
             self._unblamed -= record.stand_ins
             self.good, self.good_in_all = self.good - record.stand_ins, self.good_in_all - record.stand_ins
-        if self.kind is Kind.DATA:  # a copy gets the bytes unless every copy says that it needs none
+        if self.kind is Kind.DATA:  # a replica gets the data unless every copy lists it as an arbiter
             self.stand_ins = record.stand_ins if not self._asked else self.stand_ins & record.stand_ins
             self._asked = True
         if any(record.incomplete) and child not in record.stand_ins:
@@ -445,24 +464,25 @@ class Transaction:
                 self.good_in_all -= {other}
                 if counters[self.kind]:
                     self._unblamed -= {other}
-                    # If all copies of a directory are blamed, each lacks some names. Then all count as good, and each
-                    # name is judged by itself.
+                    # If every replica of a directory is blamed, each lacks some entries. All then count as good, and
+                    # each entry is decided separately.
                     unblamed = self._unblamed or frozenset(self.live if self.kind is Kind.ENTRY else ())
                     self.good = self.afr.suspects.prefer_trusted(unblamed)
 
     def _have_say_incomplete(self, children: frozenset[int]) -> Phases[None]:
-        """These copies have missed bytes. Before they take new ones, they say themselves that they are not complete:
-        otherwise a mixture of two versions would be read where no other copy is in reach."""
+        """Flag copies that missed data as partial before they take new writes.
+
+        Otherwise a mixture of two versions would be read if no other replica were reachable.
+        """
         values, target = {self.afr.copies.keys.incomplete: packed(Kind.DATA, 1)}, self.marked[0]
         self.drop((yield self.phase("pre-op", children, partial(self.xattrop, target=target, values=values))))
         if self.afr.ensure_durability:
             self.drop((yield self._sync_phase(children & self.live)))
 
-    # --- what changes report -----------------------------------------------------------------------------------------
+    # --- results of changes ------------------------------------------------------------------------------------------
 
     def happened(self, blame: frozenset[int]) -> None:
-        """A change succeeded, and the copies `blame` missed it. They take no further part, and are not read any
-        more."""
+        """Record a successful change that the replicas `blame` missed. They are dropped and no longer read."""
         if blame - self.blamed:
             self.blamed |= blame
             if self.kind is Kind.DATA:
@@ -474,50 +494,56 @@ class Transaction:
                 self.afr.copies.missed(gfid, blame)
 
     def leave_unknown(self) -> None:
-        """The outcome of a change is unknown: it failed, and some copies may have it. So the marks of the pre-op stay,
-        and a healer compares the copies."""
+        """Record that a change failed but may have been applied on some replicas.
+
+        The dirty flags then stay, so that a healer compares the replicas.
+        """
         self.outcome_unknown = True
         for gfid in self.gfids:
             self.afr.copies.ask_again(gfid)
 
     def put_on_record(self, blame: frozenset[int]) -> Phases[None]:
-        """Write the blame to disk while the transaction stays open. `blame` are the copies that missed the present
-        change. A copy is blamed once for each name that it missed, but only once for all bytes."""
+        """Write the blame for the current change to disk while the transaction stays open.
+
+        A replica is blamed once per missed entry operation, but only once for all the data it misses.
+        """
         if self.kind is Kind.ENTRY:
             self.on_record -= blame
         owed = (blame if self.kind is Kind.ENTRY else self.blamed) - self.on_record
         if owed:
             yield from self._add_to_counters(self.marked, owed, self.afr.copies.keys.owed(owed, (self.kind,)))
 
-    # --- post-op: the changes are over -------------------------------------------------------------------------------
+    # --- post-op -----------------------------------------------------------------------------------------------------
 
     def end(self) -> Phases[None]:
-        """Fsync what was overwritten, then post-op and unlock. After an unknown outcome the marks of the pre-op
-        stay."""
+        """Fsync overwritten data, then post-op and unlock. After an unknown outcome the dirty flags stay."""
         yield from self._close()
         if self.outcome_unknown or self.blamed & self.afr.copies.up:
-            self.afr.healer.wake_later()  # a child that stays up would wake no healer
+            self.afr.healer.wake_later()  # a replica that stays online would not otherwise wake the healer
 
     @property
     def ends_plainly(self) -> bool:
-        """True if every copy has done the same, and nothing is to be fsynced: then only marks and locks are to be taken
-        back. False with `laggard-timeout`, as a caller must hear of a late answer."""
+        """Whether ending needs only the post-op and unlock: all replicas agreed and no fsync is due.
+
+        Always false with `laggard-timeout`, because the caller must learn of a late reply.
+        """
         everywhere = len(self.live) == len(self.afr.copies.keys.pending)
         return everywhere and not (self.outcome_unknown or self.blamed or self.unstable or self.afr.laggard_timeout)
 
     @property
     def ends_unwatched(self) -> bool:
-        """True if that takes one message. No caller has to wait until servers have carried it out. If this client dies
-        first, equal copies keep a mark.
+        """Whether the transaction ends plainly in one message, so that no caller has to wait for it.
 
-        Bricks of GlusterFS take two messages, the second after the answer to the first. If the caller did not wait for
-        that, and then computed for long, its locks would keep all other clients waiting."""
+        If this client dies first, identical replicas keep a dirty flag. GlusterFS bricks need two messages, the second
+        after the reply to the first. A caller that did not wait for that and then computed for a long time would block
+        all other clients with its locks.
+        """
         return self.ends_plainly and take_chains(self.afr, self.live)
 
     def _close(self) -> Phases[None]:
         self.afr.changed()
         if self.outcome_unknown:
-            if not self.announced:  # there was no pre-op: a healer needs its marks all the same
+            if not self.announced:  # there was no pre-op, but the healer still needs a dirty flag
                 yield from self._add_to_counters(
                     self.marked, frozenset(), {self.afr.copies.keys.dirty: packed(self.kind, 1)}
                 )
@@ -529,14 +555,13 @@ class Transaction:
         yield from self._post_op(self.marked)
 
     def _fsync(self) -> Phases[bool]:
-        """Returns True if a quorum has kept the bytes. The answers decide which copies are blamed:
+        """Fsync the file, and return whether a quorum made the data durable.
 
-        - A quorum kept the bytes: each other copy missed the change.
-        - Less than a quorum kept them: the outcome is unknown. If a good copy is among those, the copies that refused
-          to keep them are blamed.
+        - If a quorum did, every other replica is blamed.
+        - Otherwise the outcome is unknown. If a good replica synced, the replicas that refused are blamed.
 
-        In the second case a copy that is out of reach is not blamed, because it has taken all writes. Another client
-        may reach it, go on with it, and blame the others. Then the copies would blame each other.
+        In the second case an unreachable replica is not blamed, because it received all the writes. Another client may
+        reach it, continue on it and blame the others, and the replicas would then blame each other.
         """
         outcomes = yield self._sync_phase(self.live - self.stand_ins)
         kept = frozenset(child for child, outcome in outcomes.items() if outcome.ok)
@@ -556,7 +581,7 @@ class Transaction:
         return self.phase("fsync", children, lambda to, nodes: to.wind(nodes, Translator.fsync, self.call, fd, 1))
 
     def _post_op(self, marked: Sequence[Loc | Fd]) -> Phases[None]:
-        """Take back the marks of the pre-op, blame the copies that missed a change, and unlock."""
+        """Clear the dirty flags, blame the replicas that missed a change, and unlock."""
         self._disown_marks()
         owed = self.blamed - self.on_record
         if self.announced and not owed and take_chains(self.afr, self.live):
@@ -571,9 +596,11 @@ class Transaction:
     def _add_to_counters(
         self, marked: Sequence[Loc | Fd], owed: frozenset[int], values: dict[str, bytes]
     ) -> Phases[None]:
-        """Change the counters of the marked objects, one object after the other. The second one is told only to
-        children that took the first. If a rename is on record in only one of its two directories, the record on the
-        moved object decides."""
+        """Update the counters of the marked objects, one object at a time.
+
+        The second update goes only to replicas that applied the first. If a rename is recorded in only one of its two
+        directories, the counter on the moved object decides.
+        """
         children: Collection[int] = self.live
         for target in marked:
             answers: Answers[Any] = Answers()
@@ -581,14 +608,14 @@ class Transaction:
             if answers.flawless and not owed and self.moved is None:
                 continue
             outcomes = yield sent("post-op", answers)
-            self.drop(outcomes)  # a child that fails here keeps the mark of the pre-op
+            self.drop(outcomes)  # a replica that fails here keeps its dirty flag
             children = {child for child, outcome in outcomes.items() if outcome.ok}
         if self._refusing:
-            # If one cannot even store this, the blame of the others has to be enough.
+            # If a replica cannot store even this flag, the others' blame has to suffice.
             refusing, self._refusing = self._refusing & self.afr.copies.up, frozenset()
             told = {self.afr.copies.keys.incomplete: packed(self.kind, 1)}
             yield self.phase("post-op", refusing, partial(self.xattrop, target=marked[0], values=told))
-        # Once more: a reader may have asked the copies after the change, and before the blame was on disk.
+        # Invalidate again: a reader may have inspected the replicas after the change but before the blame was stored.
         for gfid in self.gfids if owed else ():
             self.afr.copies.missed(gfid, owed)
         if not owed or self._enough(children):
@@ -596,19 +623,18 @@ class Transaction:
             if self.moved is not None:
                 yield from self._forget_move(self.moved, children)
         else:
-            self.leave_unknown()  # the change succeeded, but too few copies have the blame
+            self.leave_unknown()  # the change succeeded, but fewer than a quorum stored the blame
             self.error = outcome_unknown(self.error or fail(errno.EIO))
 
     def _forget_move(self, moved: Loc, children: Collection[int]) -> Phases[None]:
-        """Both directories have the move on record now, so the record on the object is taken back. If this fails, a
-        healer does it."""
+        """Clear the moved object's counter now that both directories record the rename. A healer does it on failure."""
         values = self.afr.copies.keys.owed_move(self.blamed, -1)
         yield self.phase("post-op", children, partial(self.xattrop, target=moved, values=values))
 
     # --- unlock ------------------------------------------------------------------------------------------------------
 
     def _unlock(self) -> Phases[None]:
-        """Give back every lock. A child that is out of reach drops its locks when the connection ends."""
+        """Release all locks. An unreachable child drops its locks when its connection ends."""
         self._disown_marks()
         granted, self.granted = self.granted, []
         answers: Answers[Any] = Answers()
@@ -618,7 +644,7 @@ class Transaction:
         if not answers.flawless:
             yield sent("unlock", answers)
 
-    # --- what the phases share ---------------------------------------------------------------------------------------
+    # --- helpers for the phases --------------------------------------------------------------------------------------
 
     @property
     def domain(self) -> str:
@@ -633,7 +659,7 @@ class Transaction:
         return keys.pre_op(self.kind, self.own_mark)
 
     def settlement(self, owed: Collection[int] = ()) -> dict[str, bytes]:
-        """The xattrop values of the post-op, which blames the copies `owed`."""
+        """Return the xattrop values of a post-op that blames the replicas `owed`."""
         return self.afr.copies.keys.post_op(self.kind, owed, self.own_mark)
 
     def phase(
@@ -642,7 +668,7 @@ class Transaction:
         children: Collection[int],
         wind: Callable[[Answers[Any], Sequence[Translator]], None],
     ) -> Phase:
-        """A phase that winds a fop to these children, without those that are fenced."""
+        """Return a phase that sends a fop to those of `children` that are not fenced."""
 
         def send() -> Answers[Any]:
             answers: Answers[Any] = Answers()
@@ -654,7 +680,7 @@ class Transaction:
     def xattrop(
         self, to: Answers[Any], children: Sequence[Translator], target: Loc | Fd, values: dict[str, bytes]
     ) -> None:
-        """Add `values` to the counters of one object, and send along what the blamed copies missed there."""
+        """Add `values` to an object's counters, and send its queued journal entries along."""
         missed = self.missed.pop(target.gfid, None)
         call = self.call if missed is None else self.call.with_xdata({MISSED_KEY: pack(missed)})
         if isinstance(target, Fd):
@@ -663,14 +689,14 @@ class Transaction:
             to.wind(children, Translator.xattrop, call, target, XattropKind.ADD_ARRAY, values)
 
     def drop(self, outcomes: Outcomes) -> None:
-        """Children that failed a phase take no further part. They are blamed for what they miss from now on."""
+        """Drop the replicas that failed a phase. They are blamed for any change they miss from now on."""
         for child, outcome in outcomes.items():
             if outcome.error is not None:
                 self.failures.append(outcome)
                 self.live.discard(child)
 
     def _enough(self, children: Collection[int]) -> bool:
-        """Is this a quorum? If not, `error` is set to what the failed children answered."""
+        """Return whether `children` are a quorum. If not, set `error` from the failures so far."""
         if self.afr.copies.quorum.met(children):
             return True
         self.error = combined_error(self.failures)

@@ -1,8 +1,8 @@
-"""The transaction of an open file on local bricks. Its lock is put off, and mostly never taken.
+"""Deferred locking for transactions on an open file on local bricks. The lock is usually never taken.
 
-The lock keeps off other clients and healers. Bricks that `locks_at_once` have no other client than this afr. Its own
-healers and strict reads say that they come (`OpenTransactions.released`). Only then is the lock taken, before they can
-ask for it. The marks on disk are those of any other transaction.
+The lock excludes other clients and healers. Bricks with `locks_at_once` have no client other than this afr, whose own
+healers and strict reads announce themselves through `OpenTransactions.released`. The lock is taken only then, before
+they can request it. The on-disk changelog is the same as in any other transaction.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ ADD = XattropKind.ADD_ARRAY
 
 
 def may_put_off_lock(afr: ReplicaSet, fd: Fd) -> bool:
-    """True if every copy is such a brick, is up, has the file open, and is known to be good."""
+    """Return whether every replica is an exclusive local brick that is online, good and has the file open."""
     for child in afr.children:
         if not child.locks_at_once or child not in fd.slots:
             return False
@@ -34,7 +34,11 @@ def may_put_off_lock(afr: ReplicaSet, fd: Fd) -> bool:
 
 
 def announce(transaction: Transaction) -> bool:
-    """The pre-op. False: a copy has refused it, or bears other marks. Then `Transaction.begin` judges the answers."""
+    """Do the pre-op without the lock.
+
+    Return False if a replica refused or has other counters set. The lock is then taken, and `Transaction.begin`
+    evaluates the replies.
+    """
     children, values = transaction.afr.children, transaction.announcement
     replies = replies_at_once(children, "fxattrop", (transaction.call, transaction.marked[0], ADD, values))
     if type(replies) is list and [reply.values for reply in replies].count(values) == len(children):
@@ -46,7 +50,7 @@ def announce(transaction: Transaction) -> bool:
 
 
 def take_lock(transaction: Transaction) -> None:
-    """Take the lock that was put off. From now on the transaction is like any other."""
+    """Take the deferred lock, which turns the transaction into an ordinary one."""
     afr, answers = transaction.afr, Answers[Any]()
     lock = InodeLock.for_data(transaction.marked[0])
     lock.take(answers, afr.laggards.unfenced(transaction.live), transaction.call, transaction.domain, wait=False)
@@ -57,8 +61,10 @@ def take_lock(transaction: Transaction) -> None:
 
 
 def settle(transaction: Transaction) -> Answers[Any] | None:
-    """The post-op of a transaction that `ends_plainly`. Returns the answers, unless all have succeeded at once. A copy
-    that refuses keeps its mark."""
+    """Do the post-op of a transaction that `ends_plainly`. A replica that refuses keeps its dirty flag.
+
+    Return None if all replicas succeeded immediately, else their answers.
+    """
     afr = transaction.afr
     afr.changed()
     args = transaction.call, transaction.marked[0], ADD, transaction.settlement()

@@ -1,1 +1,1 @@
-"""Which children take part in an afr: not wrong or restored disks, laggards, or bricks that may have lost data."""
+"""Membership: which replicas may serve, given wrong or rolled-back disks, stragglers and unclean shutdowns."""

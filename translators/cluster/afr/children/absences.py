@@ -1,8 +1,8 @@
-"""Tells the log that a child has gone, and that it is back: one line for each change.
+"""Logging of replicas that go offline and return, one line per transition.
 
-A program that keeps a mirror open goes on with the other copies, and would not learn of it. Children that are away when
-the mirror is opened are told by the program that opens it. Each line has its facts beside it, for programs (see
-`volgraph.keeping.events`).
+A process that keeps a mirror open continues on the remaining replicas and would otherwise not notice. Replicas that are
+already offline when the mirror is opened are reported by the code that opens it. Each log record carries structured
+facts (see `volgraph.keeping.events`).
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ class Absences:
         self._copies = copies
         self._away: set[int] = set()
         self._told: set[int] = set()
-        """The children that are away, and the log says so."""
+        """The offline replicas that have been logged."""
         self._closed = False
 
     def went(self, child: int, reason: str) -> None:
-        """A child is down."""
+        """Record that a child went down, and log it if it was admitted."""
         if self._closed:
             return
         if child in self._copies.admitted:
@@ -32,15 +32,17 @@ class Absences:
         self._away.add(child)
 
     def tell_missing(self, kept_out: Collection[str], why: Callable[[str], str]) -> None:
-        """The mirror has been opened: tell which children are away. `why` gives the reason, by the name of a child.
-        Those that are `kept_out` are told elsewhere, with the command that accepts them."""
+        """Log the replicas that are offline when the mirror is opened. `why` maps a child's name to the reason.
+
+        Rejected replicas (`kept_out`) are reported elsewhere, with the command that accepts them.
+        """
         for child in sorted(set(range(len(self._copies.children))) - self._copies.admitted - self._told):
             if (name := self._copies.name_of(child)) not in kept_out:
                 self._tell("works without", child, why(name))
             self._away.add(child)
 
     def take_part(self, children: Collection[int]) -> None:
-        """These children take part from now on."""
+        """Log the return of those among the admitted `children` that were offline."""
         for child in sorted(self._away.intersection(children)):
             self._away.discard(child)
             self._told.discard(child)
@@ -49,7 +51,7 @@ class Absences:
             log.warning("%s has %s back", mirror, copy, extra={"facts": facts})
 
     def close(self) -> None:
-        """The graph is about to stop: its children go down for no other reason."""
+        """Stop logging departures, because the graph is shutting down."""
         self._closed = True
 
     def _tell(self, what: str, child: int, reason: str) -> None:

@@ -1,6 +1,6 @@
-"""Accepting a child: the other children blame it for everything, so that a full heal copies everything to it.
+"""Accepting a replica: the others blame it for everything, so that a full heal resyncs it.
 
-A person asks for it where a child has an empty or wrong disk, or one that cannot be relied on.
+The operator accepts a child whose disk is empty, wrong or unreliable.
 """
 
 from __future__ import annotations
@@ -38,17 +38,18 @@ from .same_brick import same_brick
 
 
 async def accept(afr: ReplicaSet, known: KnownChildren, name: str, join: bool = False) -> None:
-    """Have a child filled from the others. If the program is killed on the way, the command must be run again. Until a
-    heal has filled the child, it takes part only beside a complete one (see `filling`).
+    """Schedule a resync of a child from the other replicas.
 
-    - A child that takes part already, and is empty, is blamed for every object that it has. It lacks only what was
-      never recorded, such as files that a person put into another child's directory. So a full directory is mirrored
-      to an empty one.
-    - A child that takes part already, and has files, stays as it is: the heal that follows compares all copies. If it
-      counted as empty and that heal was cut off, its files could not be read alone.
-    - A child that is kept out is blamed first, then marked as not complete. Then the others get its new id, and last
-      the child itself. So it takes no part before all of that is on record.
-    - A disk of another mirror is refused with ENOTEMPTY, unless its files are to `join` those of this one.
+    If the process is killed partway, the command must be run again. Until a heal completes the resync, the child serves
+    only alongside a complete replica.
+
+    - An online child that is empty is blamed for every object it has. It lacks only what was never recorded, such as
+      files added out of band to another brick. This is how a populated directory is mirrored to an empty one.
+    - An online child that has files is left unchanged, and the following heal compares all replicas. If it were treated
+      as empty and that heal were interrupted, its files could not be read without the others.
+    - A rejected child is first blamed and then marked as resyncing. Its new UUID is written to the other replicas and
+      last to the child itself, so it cannot be admitted before all of this is stored.
+    - A disk of another mirror is refused with ENOTEMPTY, unless `join` asks to merge its files.
     """
     child = next((number for number, node in enumerate(afr.children) if node.name == name), None)
     if child is None:
@@ -78,8 +79,11 @@ async def accept(afr: ReplicaSet, known: KnownChildren, name: str, join: bool = 
 async def _require_acceptable(
     afr: ReplicaSet, known: KnownChildren, child: int, others: frozenset[int], join: bool
 ) -> None:
-    """EINVAL: the child has the disk of another one. ENOTEMPTY: the disk belongs to another mirror. EBUSY: another
-    program would go on without this disk."""
+    """Raise an error if the child must not be accepted.
+
+    EINVAL: it reaches the same brick as another child. ENOTEMPTY: the disk belongs to another mirror. EBUSY: another
+    client would keep writing without this disk.
+    """
     name = afr.children[child].name
     if twin := await same_brick(afr, child):
         raise fail(
@@ -98,7 +102,7 @@ async def _require_acceptable(
 
 
 async def _take_in(afr: ReplicaSet, known: KnownChildren, child: int, others: frozenset[int]) -> None:
-    """The steps for a child that is kept out."""
+    """Accept a rejected child: blame it, mark it as resyncing, and write the member lists."""
     went_back, older = child in known.milestones.gone_back, None
     if forgotten := was_forgotten(child, known.identities):
         await leave_to_a_person(afr, child, others)
@@ -122,14 +126,16 @@ async def _write_lists(
     left: farewells.Farewells,
     former: Mapping[bytes, int],
 ) -> None:
-    """Enter the child on every root, its own last. `left`: the farewells that stand there. `former`: the id and the
-    milestone that the child had when it was forgotten."""
+    """Add the child to the member lists on every root, its own last.
+
+    `left` holds the existing tombstones. `former` holds the UUID and generation that the child had if it was removed.
+    """
     identity, members = known.identities[min(others)], known.members(min(others))
     assert identity is not None
     if child not in members:
         members.append(child)
     ids, before = {copy: identity.at(copy) for copy in members}, identity.at(child)
-    if not went_back:  # else the id is right, and tells the next time, too, whose older state it is
+    if not went_back:  # a rolled-back disk keeps its UUID, so a later rollback is recognized too
         ids[child] = known.new_id(child)
     predecessors = packed([known.predecessors.get(other, ()) for other in sorted(others)], before, ids.values())
     copies = packed_keys([afr.copies.keys.pending[copy] for copy in members])
@@ -160,8 +166,10 @@ async def report_possible_loss(afr: ReplicaSet, remaining: Collection[int], on: 
 
 
 async def _give_up_what_was_there(known: KnownChildren, name: str, others: Collection[int]) -> None:
-    """By accepting a disk a person says that the one before is lost. A copy that only that one could have healed counts
-    as complete from now on."""
+    """Clear the outdated marker of replicas that only the replaced disk could have healed.
+
+    By accepting a new disk, the operator declares the previous one lost.
+    """
     marks = known.filling.marks
     behind = [other for other in sorted(others) if other in marks and marks[other].is_behind_only(name)]
     await known.filling.end(behind)
@@ -171,7 +179,7 @@ async def _give_up_what_was_there(known: KnownChildren, name: str, others: Colle
 
 
 def older_than(afr: ReplicaSet, known: KnownChildren, name: str) -> list[str]:
-    """The copies that take no part, as they miss changes which only the former disk of the child `name` has."""
+    """Return the replicas that cannot serve because they lack changes that only the former disk of `name` has."""
     if name not in known.reasons or afr.copies.up or len(known.identities) < len(afr.children):
         return []
     milestones, name_of = known.milestones, afr.copies.name_of
@@ -182,8 +190,11 @@ def older_than(afr: ReplicaSet, known: KnownChildren, name: str) -> list[str]:
 
 
 def _right_children(afr: ReplicaSet, known: KnownChildren, child: int) -> frozenset[int]:
-    """The children that belong to this afr and can fill `child`. All others must have answered: each may hold changes
-    that the rest missed. ENOTCONN: one has not answered. EINVAL: none belongs to this afr."""
+    """Return the members from which `child` can be resynced.
+
+    All other replicas must have replied, since each may hold changes that the rest missed; otherwise raise ENOTCONN.
+    Raise EINVAL if no other child is a complete member.
+    """
     identities, name = known.identities, afr.children[child].name
     silent = [node.name for number, node in enumerate(afr.children) if number not in identities]
     if name in silent:
@@ -194,7 +205,7 @@ def _right_children(afr: ReplicaSet, known: KnownChildren, child: int) -> frozen
         once = f"once {', '.join(silent)} can be asked, which may have newer files"
         lost = f"only if {silent[0]} is lost for good: heal --forget {silent[0]}"
         way_back = afr.children[afr.copies.names.index(silent[0])].way_back
-        first = f"{way_back}; " if MAKE_WRITABLE in way_back else ""  # it is here, and has its files
+        first = f"{way_back}; " if MAKE_WRITABLE in way_back else ""  # the disk is present and has its files
         raise fail(errno.ENOTCONN, f"{afr.name}: {name} can be accepted {once} ({first}{lost})")
     out = {child, *known.milestones.gone_back}
     candidates = {number: identity for number, identity in identities.items() if number not in out}
@@ -209,12 +220,12 @@ def _right_children(afr: ReplicaSet, known: KnownChildren, child: int) -> frozen
 
 
 def _first(node: Translator) -> str:
-    """What a person has to do before a child can be filled."""
+    """Return a hint on what the operator must do before the child can be resynced, or ""."""
     return f": {node.way_back} first" if node.way_back else ""
 
 
 async def _give_gfids(afr: ReplicaSet, witnesses: Collection[int]) -> None:
-    """Give a gfid to every object that has none, because a person put it there: the same gfid on all witnesses."""
+    """Assign a gfid, the same on all `witnesses`, to every object that was added out of band and has none."""
     directories, seen = [ROOT_GFID], {ROOT_GFID}
     while directories:
         directory = directories.pop()
@@ -238,8 +249,7 @@ async def _names(afr: ReplicaSet, witnesses: Collection[int], gfid: Gfid) -> set
 
 
 async def _with_gfid(afr: ReplicaSet, witnesses: Collection[int], loc: Loc) -> Iatt | None:
-    """Look up a name on all witnesses, and give the object a gfid where it has none. Returns its attributes on the
-    first witness that has it."""
+    """Look up a name on all `witnesses`, assigning a gfid where it is missing. Return the first attributes found."""
     nodes, call = [afr.children[witness] for witness in sorted(witnesses)], afr.copies.own_call()
     outcomes = await fan_out(nodes, Translator.lookup, call, loc)
     known = {outcome.value.iatt.gfid for outcome in outcomes if outcome.value is not None}
@@ -256,15 +266,15 @@ async def owe_everything(
     drop_its_blame: bool = False,
     older: OlderDisk | None = None,
 ) -> None:
-    """Blame a child, on the witnesses, for every object that it has. An object that it lacks needs no blame: the heal
-    of the directory makes it.
+    """Make the `witnesses` blame a child for every object it has.
 
-    If the child blames a witness for some kind of change, it may know better. There are two cases:
+    Objects that it lacks need no blame, because the heal of their directory creates them.
 
-    - By default, that witness does not blame it for that kind.
-    - With `drop_its_blame`, the child's own marks are deleted, and every witness blames it.
+    A child that blames a witness for some kind of change may have the newer version. By default that witness then does
+    not blame it for that kind. With `drop_its_blame`, the child's own counters are cleared and every witness blames it.
 
-    `older`: the child has an older state of the volume, from a backup, or from before it was replaced or forgotten.
+    `older` is given if the child holds an earlier state of the volume: from a backup, or from before it was replaced or
+    removed.
     """
     directories, seen = [ROOT_GFID], {ROOT_GFID}
     await _blame_for(afr, child, witnesses, ROOT_GFID, drop_its_blame, older)
@@ -276,7 +286,7 @@ async def owe_everything(
             if iatt.gfid in seen:
                 continue
             seen.add(iatt.gfid)
-            await anyio.lowlevel.checkpoint()  # lets other tasks run, even where all bricks answer at once
+            await anyio.lowlevel.checkpoint()  # yield to other tasks even if all bricks reply immediately
             await _blame_for(afr, child, witnesses, iatt.gfid, drop_its_blame, older)
             if iatt.is_dir:
                 directories.append(iatt.gfid)
@@ -285,7 +295,7 @@ async def owe_everything(
 async def _inside(afr: ReplicaSet, witnesses: Collection[int], gfid: Gfid) -> list[Iatt]:
     found = list[Iatt]()
     for child in sorted(witnesses):
-        with naming_full_copy(afr.children[child].name):  # the listing gives handles to what a person has put there
+        with naming_full_copy(afr.children[child].name):  # listing creates handles for objects added out of band
             found += await inside(afr.children[child], afr.copies.own_call(), gfid)
     return found
 
@@ -309,7 +319,7 @@ async def _blame_for(
     record, moves = Record.read(afr.copies.keys, found.xdata), Record.of_moves(afr.copies.keys, found.xdata)
     if older is not None and drop_its_blame and found.iatt.is_file and await older.is_ahead(found.iatt, record):
         return
-    stood = NOTHING  # it may be the work of a person, which a heal keeps under another name if it differs
+    stood = NOTHING  # may be an out-of-band edit, which a heal saves as a conflict copy if it differs
     if older is not None and found.iatt.is_dir:
         await older.know_directory(gfid, record)
     elif older is not None and found.iatt.is_file:
@@ -330,7 +340,7 @@ async def _blame_for(
 
 
 async def _add_marks(node: Translator, call: Call, loc: Loc, values: dict[str, bytes]) -> None:
-    """Add to the counters of an object, if the child has it."""
+    """Add to an object's counters, ignoring a child that lacks the object."""
     try:
         with naming_full_copy(node.name):
             await node.xattrop(call, loc, XattropKind.ADD_ARRAY, values)

@@ -1,9 +1,9 @@
-"""Advice for what an afr does not heal by itself.
+"""Operator hints for conditions that afr does not heal automatically.
 
-- The copies that are here are empty, and one is away. It may have all files, and nobody would look for them there.
-- The copies have different names, and no mark says why. That is so when directories that were in use before are
-  mirrored, and after a program was killed while it accepted a copy.
-- Another number of copies is wanted than before.
+- All online replicas are empty and one is offline. It may have all the files, and nobody would look for them there.
+- The replicas have different entries without any pending counter. This happens when directories that were already in
+  use are mirrored, or when a process was killed while accepting a replica.
+- The configured replica counts have changed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ..reads.listing import GLUSTERFS_OWN
 from ..replica_set import ReplicaSet
 
 LOOKS_AGAIN = 2
-"""How often two copies are listed again before their names count as different."""
+"""How many more times two replicas are listed before their entries count as different."""
 
 
 async def has_files(afr: ReplicaSet, child: int) -> bool:
@@ -28,13 +28,13 @@ async def has_files(afr: ReplicaSet, child: int) -> bool:
 
 
 async def _names(afr: ReplicaSet, child: int) -> set[bytes]:
-    """What people have put at the top of a copy. GlusterFS's healers make a directory there for themselves."""
+    """Return the user's entries in a replica's root, without those of GlusterFS's healers or in `NO_FILES`."""
     entries = await entries_of(afr.children[child], afr.copies.own_call(), ROOT_GFID)
     return {entry.name for entry in entries if not entry.name.startswith(GLUSTERFS_OWN)} - NO_FILES
 
 
 async def _unmarked_names(afr: ReplicaSet, child: int) -> set[bytes] | None:
-    """The names at the top of a copy. None: a mark there says that some were changed while another copy was away."""
+    """Return the entries in a replica's root, or None if the root has changelog counters set."""
     call, node = afr.copies.own_call(), afr.children[child]
     found = await node.lookup(call.with_xdata(dict(afr.copies.keys.asked)), ROOT_LOC)
     if Record.read(afr.copies.keys, found.xdata).marked:
@@ -57,7 +57,7 @@ async def _drop_mount_points(afr: ReplicaSet, names: dict[str, set[bytes]]) -> N
 
 
 async def _go_on_differing(afr: ReplicaSet, one: str, other: str, differing: set[bytes]) -> bool:
-    """Do two copies differ in one of these names at every look? Programs may change names between two listings."""
+    """Return whether one of these names differs in every listing. Clients may change entries between listings."""
     children = [afr.copies.names.index(name) for name in (one, other)]
     for _ in range(LOOKS_AGAIN):
         differing &= await _names(afr, children[0]) ^ await _names(afr, children[1])
@@ -65,8 +65,10 @@ async def _go_on_differing(afr: ReplicaSet, one: str, other: str, differing: set
 
 
 async def were_never_filled(afr: ReplicaSet, children: Collection[int]) -> bool:
-    """Are these copies empty, though nobody has emptied them through the volume? Those of a GlusterFS volume may be: it
-    begins with empty ones."""
+    """Return whether these replicas are empty with no sign that they were emptied through the volume.
+
+    Always false for a GlusterFS volume, which legitimately starts with empty bricks.
+    """
     return not afr.pending_names and not any([await _unmarked_names(afr, child) != set() for child in children])
 
 
@@ -74,18 +76,20 @@ MAY_HAVE_ALL = "may have the files"
 
 
 def only_empty_ones(here: Collection[str], away: Collection[str]) -> str:
-    """What a person has to know if copies are `away` and none of the others has a file."""
+    """Return the warning for replicas that are offline (`away`) while all online ones are empty."""
     return f"{' and '.join(here)} {'is' if len(here) == 1 else 'are'} empty, and {' or '.join(away)} {MAY_HAVE_ALL}"
 
 
 async def advice(afr: ReplicaSet) -> str:
-    """The command that gives each copy what it lacks, or each file the number of copies that is wanted now. "" if there
-    is nothing to do, or if a mark on a root says that a heal is due anyway. Raises the OSError of a child that
-    fails."""
+    """Return a hint with the command that completes the replicas or applies the current replica counts.
+
+    Return "" if there is nothing to do, or if counters on a root show that a heal is due anyway. A child's `OSError`
+    propagates.
+    """
     if unfilled := afr.filling.advice:
         return unfilled
     names = dict[str, set[bytes]]()
-    for child in sorted(afr.copies.up):  # one after the other: a caller that gives up leaves no work under way
+    for child in sorted(afr.copies.up):  # sequentially, so that a cancelled caller leaves no calls in flight
         found = await _unmarked_names(afr, child)
         if found is None:
             return ""

@@ -1,14 +1,14 @@
-"""Copies that miss changes which this program has made.
+"""In-memory tracking of outdated replicas: those that missed changes made by this client.
 
-What a copy missed while it was away is on record on the others alone. If these go, and the older copy comes back, it
-cannot know that it is old: the program would read the old text of a file that it has just written, and its next change
-would make a conflict.
+What a replica missed while offline is recorded only on the others. If they go offline and the outdated replica returns,
+it cannot know that it is stale. The client would read old contents of a file it has just written, and its next write
+would cause split-brain.
 
-So the program itself remembers, until the copy is healed, who has what it missed. Without one of these the copy takes
-no part. Where any two quorums share a copy, no such memory is needed. Another program may heal the copy, too: see
-`healed_by_others`. Until this one knows, `status` says so: see `doing_without`.
+The client therefore remembers which replicas have the missed changes until the outdated one is healed, and uses it only
+alongside one of them. This is unnecessary if any two quorums overlap. Another client may do the heal; until this client
+detects that, `status` reports the replica as not in use by all clients.
 
-A program that starts with one of two local disks also remembers what it finds on record there: see `left_behind`.
+A client that starts with one of two local disks also adopts the blame it finds there (`remember_blamed_copy`).
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ from ..copies import Copies
 from ..healing.report import HealReport
 
 Debt: TypeAlias = tuple[int, frozenset[int]]
-"""A copy that missed changes, and the copies that have all of them."""
+"""An outdated replica, and the replicas that have all the changes it missed."""
 
 
 class Behind:
     def __init__(self, copies: Copies, ends_with_heal: bool, changed: Callable[[], None]) -> None:
         self._copies = copies
         self._changed = changed
-        """Called when `children` may be other ones."""
+        """Called when `children` may have changed."""
         self._remembers = ends_with_heal and not copies.quorum.overlaps
-        """If this program heals nothing, it would not learn that the copy is up to date again."""
+        """False without a self-heal daemon, since this client would not learn that a replica is current again."""
         self._debts: dict[Debt, int] = {}
-        """With the number of the last change that was missed."""
+        """The sequence number of the last missed change, for each `Debt`."""
         self._count = 0
         self.told: Mapping[int, str] = {}
-        """Why other programs do not use a copy alone (see `told_behind`), for people."""
+        """By replica, the message explaining why other clients do not use it alone (see `ToldBehind`)."""
         self.is_watched = False
-        """The copies are being asked whether another program has healed one (see `healed_by_others`)."""
+        """Whether the replicas are being polled to detect a heal by another client."""
 
     def missed(self, away: Collection[int], have_it: frozenset[int]) -> None:
-        """A change was made while these copies were `away`."""
+        """Record a change that the replicas `away` missed and the replicas `have_it` applied."""
         if self._remembers:
             self._count += 1
             known = len(self._debts)
@@ -49,19 +49,19 @@ class Behind:
 
     @property
     def children(self) -> set[int]:
-        """The copies that are behind."""
+        """The outdated replicas."""
         return {child for child, _ in self._debts}
 
     def may_serve(self, children: Collection[int]) -> frozenset[int]:
-        """Those that miss nothing which none of the others has."""
+        """Return those of `children` whose missed changes, if any, are available from another of them."""
         return frozenset(children) - {child for child, have_it in self._debts if have_it.isdisjoint(children)}
 
     def newer_than(self, child: int) -> frozenset[int]:
-        """The copies that have what this one misses."""
+        """Return the replicas that have the changes that this one missed."""
         return frozenset(each for behind, have_it in self._debts if behind == child for each in have_it)
 
     def reasons(self, children: Collection[int]) -> Iterator[str]:
-        """Why some of these children cannot be used without others, for people."""
+        """Yield messages explaining why some of these replicas cannot serve without others."""
         name_of = self._copies.name_of
         for child, have_it in self._debts:
             if child in children and have_it.isdisjoint(children):
@@ -70,12 +70,12 @@ class Behind:
         yield from (why for child, why in self.told.items() if child in children)
 
     def being_healed(self) -> Mapping[Debt, tuple[int, ...]]:
-        """For `healed`, before a heal of everything: what it may make good."""
+        """Return a snapshot of what a full heal could repair now, to be passed to `healed` afterwards."""
         up = self._copies.up
         return {debt: self._mark(debt) for debt in self._debts if debt[0] in up and not debt[1].isdisjoint(up)}
 
     def healed(self, before: Mapping[Debt, tuple[int, ...]], report: HealReport) -> None:
-        """After that heal. A copy that went away meanwhile, or has missed more, is still behind."""
+        """Drop what a full heal repaired. A replica that disconnected or missed more meanwhile stays outdated."""
         left = [item.blamed for item in (*report.pending, *report.failed) if not item.damaged]
         for debt, mark in before.items():
             name = self._copies.name_of(debt[0])
@@ -84,10 +84,10 @@ class Behind:
                 self._changed()
 
     def given_up(self, child: int) -> None:
-        """A person has replaced this copy: what it alone had does not come back."""
+        """Stop waiting for changes held by a replica that the operator has replaced or removed."""
         self._debts = {debt: count for debt, count in self._debts.items() if child not in debt[1]}
         self._changed()
 
     def _mark(self, debt: Debt) -> tuple[int, ...]:
-        """Another one if a copy has gone away since, or missed another change."""
+        """Return a token that changes when a replica involved disconnects or another change is missed."""
         return self._debts[debt], *(self._copies.departures[child] for child in (debt[0], *sorted(debt[1])))

@@ -1,11 +1,11 @@
-"""A program tells the servers which copies it does without, so that `status` on any machine can say it.
+"""Degraded-client locks, which tell `status` on any host which replicas a running client is not using.
 
-A server that was restarted may be healed, and look well, while a running program does not use it yet: the program has
-not connected again, or has not learnt of the heal (see `behind`). If a person stopped the next server then, that
-program would lose the volume. It could never learn of the heal either, as only the newer copy can prove it.
+A restarted server may be healed and look healthy while a client still does not use it, because the client has not
+reconnected or has not learned of the heal. If the operator then stopped the next server, that client would lose the
+volume. It could never learn of the heal either, since only the newer replica can prove it.
 
-So for each such copy the program holds a shared lock of the root on the servers that it has. These locks block
-no program: `status` only counts them. They end with the program, and leave nothing on a disk.
+For each unused replica, the client holds a shared lock on the root of every server it is using. These locks block
+nobody; `status` only counts them. They end with the client and leave nothing on disk.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ class DoingWithout:
     afr: ReplicaSet
     kept_out: set[int] = field(init=False, factory=set)
     _away: set[int] = field(init=False, factory=set)
-    """The copies that went down, and have not taken part again."""
+    """The replicas that went down and have not come back online."""
     _locked: dict[int, set[int]] = field(init=False, factory=dict)
-    """By server, the copies for which a lock was taken there."""
+    """By server, the replicas for which a lock was taken there."""
     _told: Collection[int] = field(init=False, default=())
-    """The servers that took part at the last call. Any other one may have lost its locks."""
+    """The servers that were online at the last update. Any other server may have lost its locks."""
     _call: Call | None = field(init=False, default=None)
 
     def tell(self) -> None:
-        """To be called when a copy comes or goes, falls behind, or is known to be healed. Nothing is waited for."""
+        """Update the locks, without waiting. Call when a replica comes, goes, becomes outdated or is known healed."""
         afr = self.afr
         self._away |= {number for number, child in enumerate(afr.children) if child.state is State.DOWN}
         self._away -= afr.copies.up
@@ -58,19 +58,22 @@ class DoingWithout:
         self._told = servers
 
     def _count_on_all(self) -> None:
-        """Ask anew which copies of each object are good. This program may remember that one was blamed, which another
-        program has healed since: a change would fail if the other copies went in its midst."""
+        """Invalidate the cached good copies of all objects.
+
+        The cache may still blame a replica that another client has healed. A change would then fail if the other
+        replicas went offline in the middle of it.
+        """
         self.afr.copies.generation += 1
         self.afr.transactions.close_all_soon()
 
     def _own_call(self) -> Call:
-        """One lock owner for all."""
+        """Return the internal call whose lock owner holds all these locks."""
         self._call = self._call or self.afr.copies.own_call()
         return self._call
 
 
 async def not_used_by_all(afr: ReplicaSet) -> tuple[str, ...]:
-    """The names of the copies that take part here, and that a running program does without."""
+    """Return the names of the replicas that are online here but that some running client is not using."""
     if not _servers(afr):
         return ()
     keys = {copy: DOMAIN_PREFIX + _domain(afr, copy) for copy in sorted(afr.copies.up)}
@@ -81,10 +84,12 @@ async def not_used_by_all(afr: ReplicaSet) -> tuple[str, ...]:
 
 
 async def require_used_by_none(afr: ReplicaSet, child: int) -> None:
-    """Before a new disk takes the place of a copy. EBUSY: another program still uses the old one, as its spec has the
-    old address. Its changes would go there, and would not be on record as missed by the new one.
+    """Raise EBUSY if another client may still use the disk that is about to be replaced.
 
-    Such a program knows the copy, and does not say that it does without. One that has just started says so soon."""
+    Such a client has the old address in its spec. Its changes would go to the old disk and would not be recorded as
+    missed by the new one. It is recognized by knowing the replica without holding a degraded-client lock for it. A
+    client that has just started takes that lock shortly, so the check is retried.
+    """
     for _ in range(ASKED_MAX):
         if not any([await _others_using(afr, server, child) for server in _servers(afr)]):
             return
@@ -102,11 +107,11 @@ async def _others_using(afr: ReplicaSet, server: int, child: int) -> bool:
     knowing = await others_that_know(afr, server, child)
     locks = (await afr.children[server].lookup(afr.copies.own_call().with_xdata({key: 0}), ROOT_LOC)).xdata or {}
     without = locks.get(key)
-    return isinstance(without, int) and knowing > max(0, without - 1)  # one of the locks is of this program
+    return isinstance(without, int) and knowing > max(0, without - 1)  # one of the locks is this client's
 
 
 def _servers(afr: ReplicaSet) -> list[int]:
-    """The children that take part, and that other programs can ask. A simulation has no person who would."""
+    """Return the online children that other clients can reach. Empty in a simulation, which has no operator."""
     if not isinstance(afr.seams.network, Sockets):
         return []
     return [each for each in sorted(afr.copies.up) if any(node.remote for node in children_first(afr.children[each]))]

@@ -1,8 +1,9 @@
-"""The last milestone that the mirror had seen of a disk when that was forgotten or replaced: each root bears it.
+"""Tombstones for removed and replaced replicas, stored on every brick root.
 
-Such a disk may turn up again. Its files count as earlier states of the volume's, and are overwritten (see
-`older_disks`). But the copy that went on may itself have been restored from a backup. Then the disk has changes that
-the volume has never had. It shows that by a later milestone than the one that stands here.
+A tombstone maps a replica UUID to the last generation seen from it. If such a disk returns, its files are normally
+treated as earlier states of the volume and overwritten. But the surviving replica may itself have been restored from a
+backup, in which case the disk has writes that the volume never saw. A generation higher than the tombstone's reveals
+this.
 """
 
 from __future__ import annotations
@@ -17,34 +18,35 @@ from ..replica_set import ReplicaSet
 from .identities import NO_ID
 
 KEPT_MAX = 8
-"""So many disks are remembered, the latest ones."""
+"""The maximum number of tombstones. The oldest are dropped first."""
 _ID_BYTES = 8
 _FAREWELL = struct.Struct(f">{_ID_BYTES}sQ")
-"""The beginning of a disk's id, and its number."""
+"""The prefix of a replica UUID, and its generation."""
 
 
 Farewells = Mapping[bytes, int]
-"""By the beginning of a disk's id, the latest last."""
+"""Generations by UUID prefix, newest last."""
 BYTES_MAX = KEPT_MAX * _FAREWELL.size
 
 
 def read(value: object) -> Farewells:
-    """Empty if the value is missing, or of another form."""
+    """Decode the tombstones. A missing or malformed value decodes as empty."""
     if not isinstance(value, (bytes, bytearray, memoryview)) or len(value) % _FAREWELL.size:
         return {}
     return dict(_FAREWELL.iter_unpack(value))
 
 
 def last_seen(farewells: Farewells, disk: bytes) -> int | None:
-    """The number of the disk with this id; None: it has not left, as far as is known."""
+    """Return the generation in the tombstone for this UUID, or None if there is no tombstone."""
     return farewells.get(disk[:_ID_BYTES])
 
 
 def may_have_more(farewells: Farewells, disk: bytes, number: int, predecessors: Collection[bytes]) -> bool:
-    """May a disk that turns up with this milestone have changes that the volume never had?
+    """Return whether a disk that returns with generation `number` may have writes that the volume never saw.
 
-    Yes if its milestone is later than its farewell, or if the others do not know the disk at all. An older version
-    wrote no farewells: on roots without any, the answer is no."""
+    That is so if its generation is higher than its tombstone's, or if the other replicas do not know the disk at all.
+    Older releases wrote no tombstones, so the result is false if the roots have none.
+    """
     last = last_seen(farewells, disk)
     return number > last if last is not None else bool(farewells) and disk not in predecessors
 
@@ -58,7 +60,7 @@ async def on_roots(afr: ReplicaSet, children: Collection[int]) -> Farewells:
 
 
 def with_those_of(afr: ReplicaSet, farewells: Farewells, leaving: Mapping[bytes, int]) -> dict[str, bytes]:
-    """The xattr for each root when disks go for good. `leaving`: their numbers, by their ids."""
+    """Return the root xattr with tombstones added for `leaving`, a map from UUID to generation."""
     news = {disk[:_ID_BYTES]: number for disk, number in leaving.items() if disk != NO_ID}
     kept = [*farewells.items(), *(each for each in news.items() if each[0] not in farewells)][-KEPT_MAX:]
     return {afr.copies.keys.farewells: b"".join(_FAREWELL.pack(*each) for each in kept)} if kept else {}

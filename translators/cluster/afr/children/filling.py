@@ -1,18 +1,18 @@
-"""Copies that are not complete yet: a person has accepted a new, emptied or restored disk, and it is being filled.
+"""The resync marker, which keeps an incomplete replica from serving on its own.
 
-Such a copy lacks names, and has files that are empty or half written. Only the other copies blame it for that. If they
-are gone, it looks like a whole copy in which files were removed. So its root says itself that it is not complete, under
-`trusted.afr.<name of the afr>.filling.volgraph-id`. While it does, the copy takes part only beside a complete one.
+After the operator accepts a new, emptied or restored disk, it lacks entries and has empty or partial files until it is
+resynced. Only the other replicas blame it for this, so without them it would look like a complete replica whose files
+had been removed. Its own root is therefore marked, under `trusted.afr.<afr>.filling.volgraph-id`. A marked replica
+serves only alongside a complete one.
 
-1. The mark is set and synced before the first name is made on the copy.
-2. It is removed when a heal has left nothing to be done on this copy.
+1. The marker is set and synced before the first entry is created on the replica.
+2. It is removed once a heal leaves nothing to do on the replica.
 
-A root without the mark belongs to a complete copy. The mark is none of the counters of the changelog, in which no copy
-blames itself.
+A root without the marker is complete. The marker is separate from the changelog counters, in which no replica blames
+itself.
 
-Where two quorums need not share a copy, one that was away and is back gets such a mark, too, until it is healed (see
-`left_behind`). So does a restored disk, as soon as a program has found it out: only the other copies show that it is
-old, and without them it would be used.
+Two other cases use the marker. If quorums need not overlap, a replica that returns outdated is marked until it is
+healed. A rolled-back disk is marked as soon as a client detects it, since only the other replicas show that it is old.
 """
 
 from __future__ import annotations
@@ -32,33 +32,36 @@ from ..replica_set import ReplicaSet
 from .left_behind import behind_beside_conflicts
 
 NOT_COMPLETE = "it is not complete"
-"""How the reason begins for a copy that takes no part without a complete one."""
+"""The prefix of the reason for a replica that cannot serve without a complete one."""
 SEPARATOR = b"\0"
 ALL_OWED = b"all"
-"""The first word of a mark if the other copies blame this one for everything that it may lack."""
+"""The marker's first field if the others blame this replica for everything it may lack."""
 BEHIND = b"behind"
-"""The first word of a mark if the copy was complete, and has missed changes since."""
+"""The marker's first field if the replica was complete and has since missed changes."""
 
 
 @frozen
 class Unfilled:
-    """The mark on one root."""
+    """The decoded resync marker of one root."""
 
     sources: tuple[str, ...] = ()
-    """The names of the copies from which it is filled."""
+    """The names of the replicas from which it is resynced."""
     began_ns: int = 0
-    """When that began, by the clock of the copy. What a heal has finished has the times of the original, which are
-    older. On a restored disk that is not accepted yet: the ctime that its root had before this mark (see
-    `older_disks`)."""
+    """When the resync began, by the replica's clock. Objects finished by a heal have the source's older times.
+
+    On a rolled-back disk that is not yet accepted, this is instead the root's ctime before the marker was set.
+    """
     all_owed: bool = False
-    """The other copies blame this one for everything that it may lack, so a heal of what is on record fills it.
-    Otherwise everything has to be compared."""
+    """Whether the others blame this replica for everything it may lack, so that an index heal completes it.
+
+    Otherwise the whole tree must be compared.
+    """
     is_behind: bool = False
-    """The copy was complete, and has missed changes since."""
+    """Whether the replica is only outdated: it was complete and has since missed changes."""
 
     @classmethod
     def read(cls, value: object) -> Unfilled | None:
-        """None: there is no mark."""
+        """Decode a marker. Return None if there is none."""
         if not isinstance(value, (bytes, bytearray, memoryview)) or not value:
             return None
         word, _, rest = bytes(value).partition(SEPARATOR)
@@ -72,7 +75,7 @@ class Unfilled:
         )
 
     def is_behind_only(self, name: str) -> bool:
-        """Does the copy miss nothing but changes that the one of this name had?"""
+        """Return whether the replica is outdated and `name` is its only source."""
         return self.is_behind and self.sources == (name,)
 
     @property
@@ -83,8 +86,7 @@ class Unfilled:
 
     @property
     def why(self) -> str:
-        """Why the copy takes no part without a complete one, and what to do. It must contain no comma: callers join
-        such reasons by commas."""
+        """Why the replica cannot serve alone, with a hint. It must have no comma, since callers join with commas."""
         names = " and ".join(self.sources) or "another copy"
         lost = f"if {names} is lost for good: heal --forget {self.sources[0] if self.sources else 'COPY'}"
         what = f"it misses changes that {names} has" if self.is_behind else f"it was being filled from {names}"
@@ -92,13 +94,13 @@ class Unfilled:
 
 
 class Filling:
-    """Knows which children of one afr are not complete, according to their last answers, and changes their marks."""
+    """Tracks the resync markers that the replicas last reported, and sets and clears them."""
 
     def __init__(self, afr: ReplicaSet) -> None:
         self._afr = afr
         self.marks: dict[int, Unfilled] = {}
         self.notes: list[Awaitable[None]] = []
-        """Marks that may be under way. A heal could otherwise be faster, and leave the mark behind."""
+        """Marker writes that may be in flight. A heal awaits them, or it could finish first and leave a marker set."""
         self._being_marked: set[int] = set()
 
     @property
@@ -106,7 +108,7 @@ class Filling:
         return self._afr.copies.keys.filling
 
     def learn(self, child: int, xdata: Xdata) -> bool:
-        """Take over a child's answer to a lookup of its root. True if it is news."""
+        """Update from the reply to a root lookup. Return whether a marker appeared or disappeared."""
         return self._know(child, Unfilled.read(xdata.get(self.key)))
 
     def _know(self, child: int, mark: Unfilled | None) -> bool:
@@ -122,17 +124,19 @@ class Filling:
 
     @property
     def behind_each_other(self) -> frozenset[int]:
-        """The marked copies, if they miss only what one of them has. They must take part, or no heal could end that."""
+        """The marked replicas, if they are outdated only relative to each other.
+
+        They must be admitted, or no heal could ever clear their markers.
+        """
         names = {self._afr.copies.name_of(child) for child in self.marks}
         are_so = all(mark.is_behind and mark.sources and names.issuperset(mark.sources) for mark in self.marks.values())
         return frozenset(self.marks if are_so else ())
 
     @property
     def advice(self) -> str:
-        """Which copies are not complete, and the command that goes on with them; "" if all are.
+        """A hint naming each resyncing replica and the command that continues its resync, or "" if there is none.
 
-        A heal of what is on record is enough, unless the program that accepted the copy was killed before it had
-        recorded everything.
+        An index heal is enough, unless the accepting process was killed before it had recorded all the blame.
         """
         words = []
         for child, mark in sorted(self.marks.items()):
@@ -144,7 +148,7 @@ class Filling:
         return "; ".join(words)
 
     async def begin(self, child: int, sources: Collection[int], all_owed: bool) -> None:
-        """Mark a copy before it is filled. When this returns, the mark is on its disk."""
+        """Durably mark a replica before its resync starts."""
         await self._noted()
         names = tuple(self._afr.copies.name_of(source) for source in sorted(sources))
         known = self.marks.get(child)
@@ -152,22 +156,24 @@ class Filling:
         await self._mark(child, Unfilled(names, began, all_owed))
 
     async def note_behind(self, child: int, sources: Collection[int]) -> None:
-        """Mark a copy that has missed changes. If it cannot store that, it is used as before."""
+        """Mark a replica as outdated. If it cannot store the marker, it is used as before."""
         names = tuple(self._afr.copies.name_of(source) for source in sorted(sources))
         with suppress(OSError):
             await self._mark(child, Unfilled(names, all_owed=True, is_behind=True))
-            if await nothing_is_marked(self._afr):  # another program has healed all meanwhile
+            if await nothing_is_marked(self._afr):  # another client healed everything meanwhile
                 await self.end([child])
 
     def note_older(self, child: int, sources: Sequence[int]) -> None:
-        """Mark a copy that is an older state of itself, without waiting for it."""
+        """Mark a rolled-back replica in the background."""
         if sources and child not in self.marks and child not in self._being_marked:
             self._being_marked.add(child)
             self.notes.append(self._afr.tasks.start(self._mark_older(child, sources)))
 
     async def _mark_older(self, child: int, sources: Sequence[int]) -> None:
-        """If a copy cannot store the mark, it is kept out only beside the others. A mark that is there stays: another
-        program may have just accepted the copy."""
+        """Set the marker on a rolled-back replica, unless it has one: another client may have just accepted it.
+
+        A replica that cannot store the marker is rejected only while the others are present.
+        """
         names = tuple(map(self._afr.copies.name_of, sources))
         try:
             with suppress(OSError):
@@ -184,11 +190,11 @@ class Filling:
         self._know(child, mark)
 
     def under_way(self) -> Mapping[int, tuple[int, Unfilled | None]]:
-        """For `end_if_filled`, before a heal: how often each copy has gone away, and its mark."""
+        """Return each online replica's departure count and marker before a heal, for `end_if_filled`."""
         return {child: (self._afr.copies.departures[child], self.marks.get(child)) for child in self._afr.copies.up}
 
     async def end_behind(self) -> None:
-        """Nothing is on record any more of what a copy missed: another program has healed all."""
+        """Clear the markers of outdated replicas. Call when another client has healed everything that was pending."""
         await self.end([child for child in sorted(self._afr.copies.up) if self.is_behind(child)])
 
     def is_behind(self, child: int) -> bool:
@@ -197,8 +203,10 @@ class Filling:
     async def end_if_filled(
         self, under_way: Mapping[int, tuple[int, Unfilled | None]], report: HealReport, compared: bool
     ) -> None:
-        """After a heal of everything: remove the mark of each copy that lacks nothing any more. `compared`: not only
-        what was on record was healed."""
+        """After a full heal, clear the marker of each replica that is now complete.
+
+        `compared` means that the heal compared the whole tree, not only the indexed objects.
+        """
         await self._noted()
         for child, (departures, mark) in under_way.items():
             is_whole = self._lacks_nothing(child, report) or await self._only_waits_for_decisions(child, report)
@@ -207,7 +215,7 @@ class Filling:
             mark = self.marks.get(child) if mark is not None else await self._told_behind(child)
             if mark is None or not (compared or mark.all_owed):
                 continue
-            if mark.is_behind or not report.split_brain:  # each copy knows by itself of a conflict in a whole file
+            if mark.is_behind or not report.split_brain:  # each replica records a file's split-brain itself
                 await self.end([child])
 
     async def _noted(self) -> None:
@@ -215,7 +223,7 @@ class Filling:
             await self.notes.pop()
 
     async def _told_behind(self, child: int) -> Unfilled | None:
-        """Another program may have found since that the copy was behind."""
+        """Read the replica's outdated marker, which another client may have set in the meantime."""
         call = self._afr.copies.own_call().with_xdata({self.key: 1})
         with suppress(OSError):
             mark = Unfilled.read(((await self._afr.children[child].lookup(call, ROOT_LOC)).xdata or {}).get(self.key))
@@ -223,26 +231,28 @@ class Filling:
         return None
 
     def _lacks_nothing(self, child: int, report: HealReport) -> bool:
-        """True if all that is left to do waits for other copies. What the disk of the copy finds damaged cannot be read
-        there: nobody will take it for the right version."""
+        """Return whether all remaining heals concern other replicas.
+
+        Objects that this replica's own disk reports as damaged are ignored. They cannot be read there, so nobody will
+        mistake them for the right version.
+        """
         name = self._afr.copies.name_of(child)
         left = [item for item in (*report.pending, *report.failed) if name not in item.damaged]
         return all(item.blamed and name not in item.blamed for item in left)
 
     async def _only_waits_for_decisions(self, child: int, report: HealReport) -> bool:
-        """True if a copy that was behind lacks nothing but what stands at names in conflict."""
+        """Return whether an outdated replica lacks only entries that are in split-brain."""
         may_be = self.is_behind(child) and report.split_brain and not report.failed and len(self._afr.copies.up) == 2
         return bool(may_be) and child not in await behind_beside_conflicts(self._afr)
 
     async def end(self, children: Sequence[int]) -> None:
-        """Remove the mark, once everything else is on the disk. If a loss of power brings it back, a heal removes it
-        again."""
+        """Sync each replica and then remove its marker. If a power loss restores it, a heal removes it again."""
         for child in children:
             node = self._afr.children[child]
             await synced(node)
             try:
                 await node.removexattr(self._afr.copies.own_call(), ROOT_LOC, self.key)
             except OSError as error:
-                if error.errno != errno.ENODATA:  # ENODATA: another program has healed the copy, too, and was faster
+                if error.errno != errno.ENODATA:  # ENODATA: another client healed the replica first
                     raise
             self._know(child, None)

@@ -1,11 +1,11 @@
-"""Disks that belong to another mirror, or to another place in a cluster/unify. To fill one by mistake would join its
-files into every copy.
+"""Detection of foreign disks: those of another mirror, or of another position in a cluster/unify.
 
-Each root bears the ids of the copies that belong together (see `identities`), under a key with the name of their
-mirror. A disk is foreign if it has such ids, and none of them is an id of the copies here. So these are not foreign: a
-new disk, an old state of a copy, a copy that was forgotten or replaced, and files that no mirror has ever had.
+Accepting one by mistake would merge its files into every replica. Each root stores the UUIDs of its mirror's replicas,
+under a key that contains the mirror's name. A disk is foreign if it has such UUIDs and shares none with the replicas
+here. So a new disk, an old state of a replica, a removed or replaced replica, and files that never belonged to a mirror
+are not foreign.
 
-A cluster/unify gives each of its children an id, too. All copies of a mirror below it have the same one.
+A cluster/unify also gives each of its children an id, which all replicas of a mirror below it share.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ from .left_out import unpacked
 
 POOL_PREFIX = "trusted.volgraph.disk."
 COUNTED_MAX = 10_000
-"""More files than that are not counted, as a person waits."""
+"""Counting stops beyond this many files, because the operator is waiting."""
 
 
 @frozen
 class Foreign:
-    """What is known of a disk that belongs elsewhere."""
+    """A description of a foreign disk."""
 
     mirror: str
-    """Empty if it belongs to no mirror, but to `pool`, a cluster/unify."""
+    """The name of its mirror. Empty if it belongs only to `pool`, a cluster/unify."""
     pool: str
     pool_id: str
-    """Its id there, in hexadecimal digits."""
+    """Its id in the pool, in hexadecimal."""
     copies: tuple[str, ...]
-    """The names of the copies in that mirror; empty if the disk does not tell."""
+    """The names of that mirror's replicas; empty if the disk does not record them."""
     files: int
-    """How many files it has, without directories; at most one more than `COUNTED_MAX`."""
+    """The number of files on it, excluding directories; at most `COUNTED_MAX` + 1."""
     source: str
-    """The copy here that has most files, and would fill this one."""
+    """The replica here with the most files, from which the disk would be resynced."""
     source_files: int
 
     def __str__(self) -> str:
@@ -55,7 +55,7 @@ class Foreign:
 
 
 class ForeignDisk(OSError):
-    """ENOTEMPTY: a child is not accepted, as it has the disk of another mirror."""
+    """ENOTEMPTY: a child cannot be accepted because its disk belongs to another mirror."""
 
     def __init__(self, name: str, disk: Foreign) -> None:
         super().__init__(errno.ENOTEMPTY, f"{name} is not accepted: {disk}")
@@ -63,13 +63,13 @@ class ForeignDisk(OSError):
 
 
 def files(count: int) -> str:
-    """For people: what `count_files` has found."""
+    """Format a result of `count_files` for a message."""
     number = f"{count:,}" if count <= COUNTED_MAX else f"over {COUNTED_MAX:,}"
     return f"{number} file{'' if count == 1 else 's'}"
 
 
 async def foreign(afr: ReplicaSet, child: int, others: Collection[int]) -> Foreign | None:
-    """None: the disk belongs nowhere else, or it is empty, so that it may be filled."""
+    """Describe the child's disk if it is foreign. Return None if it is not, or is empty, and may be accepted."""
     theirs = await _ids(afr, child)
     ours = [ids for other in others for ids in (await _ids(afr, other)).values()]
     known = {each for ids in ours for each in (ids.own, *ids.everyone)} - {NO_ID}
@@ -96,23 +96,25 @@ async def _xattrs(node: Translator, afr: ReplicaSet) -> Mapping[str, bytes]:
 
 
 async def _ids(afr: ReplicaSet, child: int) -> dict[str, Identity]:
-    """The ids on a child's root, by the name of the mirror. There are several if the child has been in several mirrors,
-    one above the other or one after the other."""
+    """Return the identities on a child's root, by mirror name.
+
+    There are several if the child has been in several mirrors, nested or in succession.
+    """
     xattrs = await _xattrs(afr.children[child], afr)
-    siblings = {*xattrs, afr.copies.keys.identity}  # a new disk gets other keys of this mirror before its identity
+    siblings = {*xattrs, afr.copies.keys.identity}  # a new disk gets this mirror's other keys before its identity
     parsed = [(parse_key(key, siblings), value) for key, value in xattrs.items()]
     found = {key[0]: Identity.read(value) for key, value in parsed if key is not None and key[1] is Field.IDENTITY}
     return {name: ids for name, ids in found.items() if ids is not None and ids.everyone}
 
 
 async def _pools(afr: ReplicaSet, child: int) -> dict[str, str]:
-    """By the name of a cluster/unify, the id that it has given to the disk."""
+    """Return the ids that cluster/unify volumes have given the disk, by volume name."""
     found = await _xattrs(afr.children[child], afr)
     return {key.removeprefix(POOL_PREFIX): id.hex() for key, id in found.items() if key.startswith(POOL_PREFIX)}
 
 
 async def count_files(afr: ReplicaSet, child: int) -> int | None:
-    """None: there is no name at all."""
+    """Count a child's files, up to `COUNTED_MAX` + 1. Return None if it has no entries at all."""
     call, node = afr.copies.own_call(), afr.children[child]
     count, names, directories = 0, 0, [ROOT_GFID]
     while directories and count <= COUNTED_MAX:

@@ -1,10 +1,10 @@
-"""Taking a copy out of an afr for good, because its disk is dead or is used for something else.
+"""Permanent removal of a replica whose disk is dead or has been repurposed.
 
-The other copies drop their blame against it, and remove its id from their lists. If the program is killed on the way,
-the command must be run again. Until then the blame that is left says what the copy misses.
+The remaining replicas clear their blame of it and drop its UUID from their member lists. If the process is killed
+partway, the command must be run again; until then the remaining blame still says what the replica missed.
 
-The copy may be the last complete one. Then the others, which were being filled from it, are all that is left. They are
-used as they are from now on.
+The removed replica may be the last complete one. The replicas that were resyncing from it are then all that is left,
+and are used as they are.
 """
 
 from __future__ import annotations
@@ -32,10 +32,12 @@ from .milestones import NUMBER
 
 
 def require_forgettable(afr: ReplicaSet, known: KnownChildren, name: str) -> int:
-    """The number of the copy of this name, which may be taken out. Nothing is given up before this has been asked: a
-    copy that lacks changes would serve old files, though the command was refused.
+    """Return the index of the named replica, or raise an error if it may not be removed.
 
-    EINVAL: there is no such copy. EBUSY: it takes part. ENOTCONN: another child is down, and would go on blaming it.
+    Call this before abandoning anything. Otherwise an outdated replica would serve stale files even though the command
+    was refused.
+
+    EINVAL: there is no such replica. EBUSY: it is online. ENOTCONN: another child is down and would keep blaming it.
     EPERM: it is a brick of a GlusterFS cluster.
     """
     if name not in afr.copies.names:
@@ -47,7 +49,7 @@ def require_forgettable(afr: ReplicaSet, known: KnownChildren, name: str) -> int
     if copy in afr.copies.up:
         first = "leave it out of the spec, start all programs that use the mirror again, and then type this"
         raise fail(errno.EBUSY, f"{name} is up and takes part: {first}")
-    present = known.admitted | known.kept_out  # the marks of a child that is kept out do not count
+    present = known.admitted | known.kept_out  # the counters on a rejected child do not count
     away = [child.name for number, child in enumerate(afr.children) if number not in present | {copy}]
     if away:
         once = (
@@ -60,9 +62,9 @@ def require_forgettable(afr: ReplicaSet, known: KnownChildren, name: str) -> int
 async def take_out(
     afr: ReplicaSet, known: KnownChildren, marked: Callable[[], Awaitable[Collection[Gfid]]], name: str
 ) -> None:
-    """Take out the copy of this name. `marked` finds all objects that have marks.
+    """Remove the named replica. `marked` returns all objects that have changelog counters.
 
-    The errors are those of `require_forgettable`. ENOTCONN also if no other copy is there.
+    Raise the errors of `require_forgettable`, and ENOTCONN if no other replica is available.
     """
     copy = require_forgettable(afr, known, name)
     remaining = afr.copies.up or known.unfilled
@@ -78,14 +80,13 @@ async def take_out(
     call, lock = afr.copies.own_call(), InodeLock.for_metadata(ROOT_LOC)
     async with held(afr, others, call, lock, f"{afr.name}:accept", wait=True):
         for gfid in sorted(await marked()):
-            await anyio.lowlevel.checkpoint()  # lets other tasks run, even where all bricks answer at once
+            await anyio.lowlevel.checkpoint()  # yield to other tasks even if all bricks reply immediately
             await _drop_blame(afr, copy, gfid)
         await _remove_from_lists(afr, known, copy, others)
 
 
 async def _drop_blame(afr: ReplicaSet, copy: int, gfid: Gfid) -> None:
-    """Take back all marks against the copy on one object. The brick then drops its record of the names that the copy
-    missed, too."""
+    """Clear all blame of the replica on one object. The brick then also drops the matching journal entries."""
     for child in sorted(afr.copies.up):
         node, call = afr.children[child], afr.copies.own_call()
         try:
@@ -104,9 +105,11 @@ async def _drop_blame(afr: ReplicaSet, copy: int, gfid: Gfid) -> None:
 
 
 async def _remove_from_lists(afr: ReplicaSet, known: KnownChildren, copy: int, others: Collection[int]) -> None:
-    """Remove the copy from the lists of ids and keys on all roots. Copies behind it move up by one place, and
-    take their milestones along: another program may have the mirror open, and would take lower numbers for
-    older states."""
+    """Remove the replica from the UUID and key lists on all roots.
+
+    Later replicas move up one position and keep their generation numbers. Another client may have the mirror open, and
+    would mistake lower numbers for a rollback.
+    """
     call, gone = afr.copies.own_call(), await farewells.on_roots(afr, others)
     for child in others:
         identity = known.identities[child]
@@ -128,7 +131,7 @@ async def _remove_from_lists(afr: ReplicaSet, known: KnownChildren, copy: int, o
         }
         await node.setxattr(call, ROOT_LOC, values)
         for key in set(before).difference(after.values()) & found.keys():
-            with suppress(OSError):  # another program may have been faster
+            with suppress(OSError):  # another client may have removed it first
                 await node.removexattr(call, ROOT_LOC, key)
         await synced(node)
     for child in others:

@@ -1,7 +1,8 @@
-"""A copy that is `behind` may be healed by another program. Until this one knows, it does not use the copy alone. If
-the newer copy went away, its calls would fail and its locks would be lost, though a whole copy is there.
+"""Polling to detect that another client has healed an outdated replica.
 
-So it asks the copies themselves, every second, until none of them bears a mark any more.
+Until this client knows of the heal, it does not use that replica alone. If the newer replica went offline, calls would
+fail and locks would be lost even though a complete replica is available. So the replicas are polled every second until
+none has changelog counters set.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ ASK_SECONDS = 1.0
 
 
 async def watch(afr: ReplicaSet) -> None:
-    """To be called when a copy is back. Ends when none is behind that can be healed now."""
+    """Poll until no outdated replica can currently be healed. Call when a replica comes back online."""
     if afr.behind.is_watched:
         return
     afr.behind.is_watched = True
     while afr.behind.being_healed():
         await afr.seams.clock.sleep(ASK_SECONDS)
         behind = afr.behind.being_healed()
-        # The mark of a change that is under way may not be on its disk yet.
+        # The counters of a change in flight may not be on disk yet.
         if not afr.copies.under_way and not afr.transactions.any_open and await nothing_is_marked(afr):
             afr.behind.healed(behind, HealReport())
             with suppress(OSError):

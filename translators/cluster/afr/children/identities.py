@@ -1,17 +1,17 @@
-"""The ids of an afr's children, and the decision which children take part. `known_children` carries it out.
+"""Replica UUIDs and the admission decision, as pure functions. `KnownChildren` does the I/O.
 
-Each child's root stores `trusted.afr.<name of the afr>.volgraph-id`: the child's own id of 16 bytes, then the ids of
-all children in their order.
+Each child's root stores `trusted.afr.<afr>.volgraph-id`: its own 16-byte UUID, followed by the UUIDs of all replicas in
+order.
 
-At first use, one client gives out the ids in these steps:
+At first use, one client assigns the UUIDs:
 
-1. The first child gets the list of all ids, and no own id yet.
-2. Each other child gets its own id and the list.
-3. The first child gets its own id.
+1. The first child gets the list of all UUIDs, but no UUID of its own yet.
+2. Every other child gets its own UUID and the list.
+3. The first child gets its own UUID.
 
-Only one client can do step 1, as the xattr must not exist. So two clients that start at once use the same list. A first
-child without an own id shows that a first use was broken off: no child is taken for a replaced disk then, and the next
-client goes on.
+Step 1 is an exclusive create, so two clients that start concurrently use the same list. A first child without its own
+UUID shows that initialization was interrupted. No child is then mistaken for a replaced disk, and the next client
+resumes.
 """
 
 from __future__ import annotations
@@ -24,35 +24,35 @@ from volgraph.graph.lazy_attrs import field, frozen
 from volgraph.translators.storage.heal_index import ID_BYTES as ID_BYTES
 
 NO_ID = bytes(ID_BYTES)
-"""Stands in place of an id that is missing."""
+"""The placeholder for a missing UUID."""
 FORGOTTEN = "it was forgotten and may have newer files"
-"""Why a copy takes no part that a person has taken out, and that is back."""
+"""Rejection reason: a replica that the operator removed has returned."""
 REPLACED = "another disk has taken its place since"
-"""Why a copy takes no part that was replaced, and that is back."""
+"""Rejection reason: a replica that was replaced has returned."""
 SAME_COPY = "another disk that is here was this copy too: which one is newer?"
-"""Why two copies take no part of which one has replaced the other, and nothing tells which."""
+"""Rejection reason: one of two disks replaced the other, and nothing shows which."""
 ANOTHER_MIRROR = "it belongs to another mirror than the one that this program has used"
-"""Why a running program does not go on with a child."""
+"""Rejection reason: the child shares no UUID with the replicas that this client has used."""
 SAME_DISK = "it is the same disk as "
-"""How the reason begins for two children that reach one brick. The name of the other one follows."""
+"""Rejection reason prefix: two children reach one brick. The other child's name follows."""
 TWIN = "it has the id of "
-"""How the reason begins for a child with the id of another one. The name of that one follows."""
+"""Rejection reason prefix: the child has the UUID of another child, whose name follows."""
 UNKNOWN = "it is not known here: a new disk or an empty mount point?"
-"""Why a child takes no part that has no id."""
+"""Rejection reason: the child has no UUID."""
 CREATE = os.XATTR_CREATE
-"""The flag with which setxattr fails if the xattr exists."""
+"""The setxattr flag for an exclusive create."""
 
 
 @frozen
 class Identity:
-    """The value on one child's root. `own` is `NO_ID` on the first child while the first use is under way."""
+    """The UUIDs on one child's root. `own` is `NO_ID` on the first child during initialization."""
 
     own: bytes
     everyone: tuple[bytes, ...]
 
     @classmethod
     def read(cls, value: object) -> Identity | None:
-        """None if the root has no value. A value that makes no sense becomes an identity that fits nowhere."""
+        """Decode an identity. Return None if there is no value; a malformed one fits no position."""
         if not isinstance(value, (bytes, bytearray, memoryview)) or not value:
             return None
         ids = [bytes(value[at : at + ID_BYTES]) for at in range(0, len(value), ID_BYTES)]
@@ -63,40 +63,40 @@ class Identity:
         return self.own + b"".join(self.everyone)
 
     def at(self, child: int) -> bytes:
-        """The id of the child at that place, according to this identity."""
+        """Return the UUID listed at this position, or `NO_ID`."""
         return self.everyone[child] if child < len(self.everyone) else NO_ID
 
     def fits(self, child: int) -> bool:
-        """True if the identity belongs to a copy at this place."""
+        """Return whether this identity lists its own UUID at this position."""
         return self.own != NO_ID and self.at(child) == self.own
 
     def is_friend(self, child: int, other: Identity, place: int) -> bool:
-        """True if both identities fit, this one at `child` and the other one at `place`, and each lists the other."""
+        """Return whether this identity fits `child`, `other` fits `place`, and each lists the other."""
         return self.fits(child) and other.fits(place) and self.at(place) == other.own and other.at(child) == self.own
 
 
 MISPLACED = "it is the copy that belongs at the place of "
-"""How the reason begins for a child that has the disk of another one. The name of that one follows."""
+"""Rejection reason prefix: the child has the disk of another child, whose name follows."""
 STRANGERS = ("it does not belong together with ", "it belongs to other copies than these")
-"""How the reason begins for a child that has the disk of another mirror."""
+"""Rejection reason prefixes: the child has a disk of another mirror."""
 
 Identities = Mapping[int, Identity | None]
-"""By child, the identity of each child that has answered; None: it has none."""
+"""The identity of each child that has replied, or None if it has none."""
 
 
 @frozen
 class Admission:
-    """Which children take part, why the others do not, and at first use which identity is to be written next."""
+    """Which children are admitted, why the others are not, and at first use the next identity to write."""
 
     admitted: frozenset[int]
     reasons: Mapping[int, str] = field(factory=dict)
     write: tuple[int, Identity, int] | None = None
-    """The child, its identity, and the flags of setxattr."""
+    """The child, its identity, and the setxattr flags."""
     first_use: bool = False
     gone_back: frozenset[int] = frozenset()
-    """The children that are older states of themselves."""
+    """The rolled-back replicas."""
     unfilled: frozenset[int] = frozenset()
-    """The children that would take part, if a complete copy were there."""
+    """The replicas that would be admitted if a complete replica were present."""
 
 
 def admit(
@@ -109,10 +109,16 @@ def admit(
     replaced: Mapping[int, str] = MappingProxyType({}),
     whole_together: frozenset[int] = frozenset(),
 ) -> Admission:
-    """Decide which children take part. `names` are the names of all children; `serving` take part already; `new_ids`
-    are given out if this is the first use; `gone_back` are older states of themselves; `unfilled` are not complete, and
-    why (see `filling`); `replaced` were replaced by a disk that is here, too, or may have been (see `rivals`);
-    `whole_together` miss nothing but each other's changes."""
+    """Decide which children are admitted.
+
+    - `names`: the names of all children.
+    - `serving`: the children that are already online.
+    - `new_ids`: the UUIDs to assign if this is the first use.
+    - `gone_back`: the rolled-back replicas.
+    - `unfilled`: the incomplete replicas, with the reason.
+    - `replaced`: the disks that were, or may have been, replaced by another, with the reason.
+    - `whole_together`: replicas that lack only each other's changes.
+    """
     ids = _ids_of_first_use(identities, len(names), new_ids)
     if ids is not None:
         return _first_use(identities, ids, serving)
@@ -129,16 +135,15 @@ def admit(
 
 
 def agreeing(identities: Identities, serving: Collection[int] = ()) -> frozenset[int]:
-    """The children that fit their places and list each other.
+    """Return the children that fit their positions and list each other.
 
-    Children that do not list each other cannot both take part. Then these are preferred, in this order:
+    Children that do not list each other cannot both be admitted. The order of preference is:
 
-    1. children that take part already;
-    2. those that still list a child that was forgotten since: that one lists them, and they do not list it any more;
-    3. those that more children agree with.
+    1. children that are already serving;
+    2. children that have removed the other one: it still lists them, but they no longer list it;
+    3. children that more others agree with.
 
-    If that decides nothing, as between two disks of different mirrors, none takes part: which one is right, only a
-    person knows.
+    On a tie, as between two disks of different mirrors, none is admitted and the operator must decide.
     """
     placed = {
         child: identity for child, identity in identities.items() if identity is not None and identity.fits(child)
@@ -160,12 +165,12 @@ def agreeing(identities: Identities, serving: Collection[int] = ()) -> frozenset
 
 
 def _forgot(one: Identity, other: Identity) -> bool:
-    """True if `one` belongs to a set that the other copy was taken out of."""
+    """Return whether `other` lists `one` but is no longer listed by it."""
     return one.own in other.everyone and other.own not in one.everyone
 
 
 def was_forgotten(child: int, identities: Identities) -> bool:
-    """True if a copy here belongs to the set that this one was taken out of, and no other disk has its place since."""
+    """Return whether another child shows that this replica was removed and its position not filled again."""
     identity = identities.get(child)
     return identity is not None and any(
         other is not None and other.at(child) == NO_ID and _forgot(other, identity) for other in identities.values()
@@ -173,13 +178,13 @@ def was_forgotten(child: int, identities: Identities) -> bool:
 
 
 def is_on_no_list(child: int, identities: Identities) -> bool:
-    """For a child that is away: has a person taken it out, as far as those that are here tell?"""
+    """Return whether the given identities show that an offline child has been removed."""
     lists = [each for each in identities.values() if each is not None]
     return any(each.everyone for each in lists) and all(each.at(child) == NO_ID for each in lists)
 
 
 def was_replaced(child: int, identities: Identities) -> bool:
-    """True if a copy here once knew this disk, and has another one at its place."""
+    """Return whether another child once knew this disk and now lists a different one at its position."""
     identity = identities.get(child)
     return (
         identity is not None
@@ -191,11 +196,11 @@ def was_replaced(child: int, identities: Identities) -> bool:
 
 
 def _ids_of_first_use(identities: Identities, count: int, new_ids: Sequence[bytes]) -> tuple[bytes, ...] | None:
-    """The ids that are being given out; None if the first use is over.
+    """Return the UUIDs being assigned, or None if initialization is over.
 
-    - No child has an identity: the first use begins, with `new_ids`. Without any it was over before.
-    - The first child has a list and no own id, and all others that have an identity have it from that list: the first
-      use is under way, with the ids of that list.
+    - If no child has an identity, initialization starts with `new_ids`. If those are empty, it was completed earlier.
+    - If the first child has a list but no UUID of its own, and all other identities come from that list, initialization
+      is in progress with that list.
     - Otherwise it is over.
     """
     if not any(identities.values()):
@@ -209,10 +214,10 @@ def _ids_of_first_use(identities: Identities, count: int, new_ids: Sequence[byte
 
 
 def _first_use(identities: Identities, ids: tuple[bytes, ...], serving: Collection[int]) -> Admission:
-    """Choose the child that gets its identity next. It needs all children to be up.
+    """Choose the next identity to write during initialization, which requires all children to be up.
 
-    Children can take part already only if the first child went away during the first use: then the others knew each
-    other. They go on.
+    Children can already be serving only if the first child went offline during initialization, after the others had
+    learned of each other. They keep serving.
     """
     written = {child for child in identities if identities[child] == Identity(ids[child], ids)}
     admitted = frozenset(written) & frozenset(serving)
@@ -227,10 +232,10 @@ def _first_use(identities: Identities, ids: tuple[bytes, ...], serving: Collecti
 
 
 def _why_not(names: Sequence[str], child: int, identities: Identities, admitted: Collection[int]) -> str:
-    """The reason, for people. It must contain no comma: callers join reasons by commas."""
+    """Return why a child is rejected. The text must have no comma, since callers join reasons with commas."""
     identity = identities[child]
     if identity is not None and identity.own == NO_ID and identity.everyone:
-        # The first use has begun, and only the first child has such an identity.
+        # Initialization has started, and only the first child should have such an identity.
         for place, other in identities.items():
             if place != child and other == identity:
                 return f"{SAME_DISK}{names[place]}"
@@ -242,7 +247,7 @@ def _why_not(names: Sequence[str], child: int, identities: Identities, admitted:
         if place != child and other is not None and other.own == identity.own:
             return f"{TWIN}{names[place]}: is it the same disk or a clone of it?"
     others = [set(other.everyone) - {NO_ID} for place, other in identities.items() if place != child and other]
-    belongs_here = not others or any(ids & set(identity.everyone) for ids in others)  # else it is of another mirror
+    belongs_here = not others or any(ids & set(identity.everyone) for ids in others)  # else another mirror's
     for place in range(min(len(names), len(identity.everyone))):
         if belongs_here and place != child and identity.at(place) == identity.own:
             return f"{MISPLACED}{names[place]}"

@@ -1,16 +1,16 @@
-"""An afr knows its children: it takes no empty mount point, replaced disk or brick of another volume for a copy.
+"""The membership monitor, which probes each child's root and applies the admission decision.
 
-Each child that comes up is asked for the ids on its root (see `identities`), and for its milestones (see `milestones`).
-If every child has answered and none has an id, this is the first use, and each child gets its id. That happens only
-once.
+It keeps an empty mount point, a replaced disk or a brick of another volume from being mistaken for a replica. Each
+child that comes up is probed for its UUIDs and generation numbers. If all children have replied and none has a UUID,
+this is the first use and UUIDs are assigned. That happens only once.
 
-Afterwards a child is kept out until a person accepts it, if
+From then on, a child is rejected until the operator accepts it if:
 
-- it has no id,
-- its id does not fit those of the others,
-- it is an older state of itself.
+- it has no UUID,
+- its UUID does not match the other replicas' lists, or
+- it has been rolled back.
 
-A child that is not complete yet (see `filling`) is kept out while no complete one takes part.
+An incomplete replica is rejected while no complete one is online.
 """
 
 from __future__ import annotations
@@ -71,23 +71,25 @@ from .rivals import replaced
 log = logging.getLogger("volgraph.afr")
 
 HEARING_SECONDS = 2.0
-"""How long a child that is silent at the start keeps the others from taking part."""
+"""How long admission waits at startup for a child that has not replied."""
 RETRY_SECONDS = 3.0
-"""How often children are asked again that are up and do not take part."""
+"""The interval between probes while a child is up but not serving."""
 SUCCESSOR_SECONDS = 10.0
-"""How often the children are asked whether one that is away was replaced."""
+"""The interval between probes that check whether an offline child has been replaced."""
 QUIET_SECONDS = 10.0
-"""How long `quiet` waits for a child that does not answer."""
+"""How long `quiet` waits for a child that does not reply."""
 VOLUME_ID_KEY = "trusted.glusterfs.volume-id"
-"""On the root of each brick of a GlusterFS volume."""
+"""An xattr on the root of each brick of a GlusterFS volume."""
 
 Conversation: TypeAlias = Generator[Awaitable[Any], Any, None]
-"""Fops that are sent to one child, each after the answer to the one before. The generator yields what a fop returned,
-and gets the reply back, or the error as an exception."""
+"""A sequence of fops sent to one child, each after the previous reply.
+
+The generator yields each fop's awaitable and is resumed with the reply, or with the error as an exception.
+"""
 
 
 class KnownChildren:
-    """Asks each child that comes up for its identity, and decides which children take part."""
+    """Probes each child that comes up for its identity, and decides which children are admitted."""
 
     def __init__(
         self, afr: ReplicaSet, milestones: Milestones, take_part: Callable[[Collection[int], bool], None]
@@ -98,50 +100,50 @@ class KnownChildren:
         self.filling = Filling(afr)
         self._take_part = take_part
         self.identities: dict[int, Identity | None] = {}
-        """The identity on the root of each child that has answered; None: the root has none."""
+        """The identity on the root of each child that has replied, or None if it has none."""
         self.predecessors: dict[int, tuple[bytes, ...]] = {}
-        """By child that has answered, the ids of disks that were replaced."""
+        """The UUIDs of replaced disks, as reported by each child."""
         self.blaming: dict[int, bool] = {}
-        """By child that has answered: is anything on record there that is to be healed?"""
+        """Whether each child that has replied has any pending heals."""
         self.heard: set[int] = set()
-        """The children that have ever answered or gone down."""
+        """The children that have replied or gone down at least once."""
         self._asked: dict[int, object] = {}
-        """The children whose answer is awaited. The value tells the latest question from earlier ones."""
+        """The children with a probe in flight. The token distinguishes the latest probe from earlier ones."""
         self._writing: object | None = None
-        """A token for the write of an identity that is under way, or None."""
+        """A token for the identity write in flight, or None."""
         self._written: dict[int, Identity] = {}
-        """The identity that was written to a child, until the child is asked for it again."""
+        """The identity written to each child, until it has been read back."""
         self._unconfirmed: dict[int, set[int]] = {}
-        """By child that came back, the others that have yet to say whether it still belongs to them."""
+        """For each returning child, the other children that have yet to confirm its membership."""
         self._closed = False
         self._hears = True
-        """No child takes part yet, as others have not been heard."""
+        """Whether admission is still waiting for the children's first replies."""
         self._timed = False
         self._troubles: dict[int, str] = {}
-        """Why a child that is up could not be asked, or could not be given its id."""
+        """Why a child that is up could not be probed or given its UUID."""
         self._admission = Admission(frozenset())
         self._new_ids: tuple[bytes, ...] = ()
-        """The ids that this client proposes at first use."""
+        """The UUIDs that this client proposes at first use."""
         self._ids_used: set[bytes] = set()
-        """Those on the lists of the children that have taken part."""
+        """All UUIDs listed by children that have been admitted."""
         self._witnesses: dict[bytes, tuple[bytes, ...]] = {}
-        """The `predecessors` of each child that has taken part, by its id. One of them may come while it is away."""
+        """The `predecessors` of each admitted child, by its UUID. One of them may appear while it is offline."""
         self._volume_ids: dict[int, bytes] = {}
-        """By child that is a GlusterFS volume, the id that glusterd has given it."""
+        """The id assigned by glusterd, for each child that is a GlusterFS volume."""
         self._places = Places()
-        """Where the copies stood in the lists on the roots when this program started."""
+        """The replicas' positions in the root lists when this client started."""
         self._keys_of_spec = afr.copies.keys.pending
         self._copies_on_root: dict[int, object] = {}
-        """The list of all copies' keys, as it stands on each child's root."""
+        """The raw list of all members' pending keys on each child's root."""
         self._other_ids: dict[int, set[bytes]] = {}
-        """By child, the identities of other mirrors on its root."""
+        """The identities of other mirrors on each child's root."""
         self._unchecked = False
-        """A child cannot store its identity, so no child is checked."""
+        """Whether checking is off because a child cannot store its identity."""
         self.began_new = False
-        """No child had an id, so this client has begun a new mirror."""
+        """Whether this client initialized a new mirror because no child had a UUID."""
         self._watching = self._listening = False
         self._bugs_told: dict[int, str] = {}
-        """By child, its last bug in the log. A child that is kept out is asked again and again."""
+        """The last bug logged for each child, to avoid repeating it at every probe."""
 
     @property
     def key(self) -> str:
@@ -153,31 +155,30 @@ class KnownChildren:
 
     @property
     def settled(self) -> bool:
-        """No answer is awaited, and no identity is being written."""
+        """Whether no probe or identity write is in flight."""
         return not self._asked and self._writing is None
 
     async def quiet(self) -> None:
-        """Wait until this is `settled`, but no longer than `QUIET_SECONDS`: a child may hang."""
+        """Wait until `settled`, but at most `QUIET_SECONDS`, since a child may hang."""
         with anyio.move_on_after(QUIET_SECONDS):
             while not self.settled:
                 await self._afr.graph.next_change()
 
     @property
     def reasons(self) -> dict[str, str]:
-        """By the child's name, why a child that is up does not take part."""
+        """Why each child that is up is not admitted, by name."""
         reasons = {**self._admission.reasons, **self._troubles}
         return {self._afr.children[child].name: reasons[child] for child in sorted(reasons)}
 
     @property
     def advice(self) -> dict[str, str]:
-        """The same, with what a person does about it. A child that was accepted, and is not complete, has its own
-        advice."""
+        """Like `reasons`, with the operator's next step. The reason of an incomplete replica already includes one."""
         accepted = {self._afr.children[child].name for child in self.unfilled}
         can_be_filled = bool(self._admission.admitted) or any(map(self.filling.is_behind, self.unfilled))
         nodes = {child.name: child for child in self._afr.children}
         older = {self._afr.children[child].name for child in self._milestones.gone_back}
         newer = {each for child in self._milestones.gone_back for each in self._milestones.witnesses(child)}
-        if newer and newer <= self.kept_out and not can_be_filled:  # the disks that had the newer state are gone
+        if newer and newer <= self.kept_out and not can_be_filled:  # the disks with the newer state are gone
             back = f"bring the disk of {' or '.join(map(self._afr.copies.name_of, sorted(newer)))} back"
             steps = {name: back if name in older else next_step(nodes[name], why) for name, why in self.reasons.items()}
             return {name: f"{why} ({steps[name]})" for name, why in self.reasons.items()}
@@ -187,7 +188,7 @@ class KnownChildren:
         }
 
     def why_down(self) -> str:
-        """Why this afr is not up, for people."""
+        """Return a message explaining why this afr is not up."""
         names = [child.name for child in self._afr.children]
         answered = self.identities.keys() | self._troubles.keys()
         down = [name for child, name in enumerate(names) if child not in answered and child in self.heard]
@@ -198,14 +199,14 @@ class KnownChildren:
         words += self._afr.behind.reasons(self.identities.keys())
         new = bool(self.identities) and not any(self.identities.values()) and not self._milestones.know_a_copy
         first_use = new and (self._admission.first_use or (self._hears and self.checking))
-        # The mirror may be an old one all the same, with all its disks away but new ones.
+        # It may still be an existing mirror whose disks are all offline except for new ones.
         what = "no copy here is known yet, and a new mirror needs every child" if first_use else "below quorum"
         return f"{what}: {'; '.join(words)}"
 
     # --- events ------------------------------------------------------------------------------------------------------
 
     def came(self, child: int) -> None:
-        """A child is up. It takes part after it has told its identity; at once if children are not checked."""
+        """Handle a child coming up. It is admitted after its probe, or immediately if checking is off."""
         if child in self.identities or child in self._asked:
             return
         if not self.checking:
@@ -217,21 +218,24 @@ class KnownChildren:
         self.ask(child)
 
     def went(self, child: int) -> None:
-        """A child is down."""
+        """Handle a child going down."""
         self._afr.suspects.went(child)
         self._milestones.away.add(child)
         self._forget(child)
         self.heard.add(child)
         self._decide(better=False)
         for other in sorted(self.identities.keys() - self._asked.keys()):
-            self.ask(other)  # another client may have begun to fill it: then it may not go on alone
+            self.ask(other)  # another client may have started to resync it, so that it must not serve alone
         if self.checking and not self._listening and any(node.remote for node in children_first(self._afr)):
             self._listening = True
             self._afr.tasks.start_daemon(self._listen_for_successors())
 
     async def _listen_for_successors(self) -> None:
-        """While a child is away, a person may replace it through another client. Ask the others from time to time: they
-        may be away themselves when the old one comes back."""
+        """Probe the online children periodically while one is offline.
+
+        The operator may replace the offline child through another client, and the children that know this may
+        themselves be offline by the time the old disk returns.
+        """
         while True:
             await self._afr.seams.clock.sleep(SUCCESSOR_SECONDS)
             if all(child.state is State.UP for child in self._afr.children):
@@ -241,12 +245,12 @@ class KnownChildren:
         self._listening = False
 
     def changed(self, child: int) -> None:
-        """Something below a child came or went. The child may have become suspect, or be trusted again."""
+        """Probe a child again after a change below it, which may have made it unclean or trusted again."""
         if child in self.identities and child not in self._asked:
             self.ask(child)
 
     def close(self) -> None:
-        """The graph is about to stop: ask nothing more."""
+        """Stop probing, because the graph is shutting down."""
         self._closed = True
 
     def explain(self) -> None:
@@ -255,12 +259,15 @@ class KnownChildren:
             self._afr.down_reason = self.why_down()
         self._afr.graph.node_changed()
 
-    # --- asking a child ----------------------------------------------------------------------------------------------
+    # --- probing -----------------------------------------------------------------------------------------------------
 
     def _ask_others_about(self, child: int) -> None:
-        """A child has come back. While it was away, a person may have accepted another disk in its place, through
-        another client: what the others told before does not count. If the old disk took part, later changes would go to
-        it, and not to the new one."""
+        """Probe the other children again before admitting one that has returned.
+
+        While it was offline, the operator may have accepted another disk in its place through another client, so their
+        earlier replies do not count. If the old disk were admitted, later changes would go to it instead of the new
+        one.
+        """
         others = sorted(self.identities)
         for other in others:
             self.ask(other)
@@ -268,8 +275,7 @@ class KnownChildren:
             self._unconfirmed[child] = waits
 
     def _confirm(self, other: int) -> bool:
-        """A child has told its ids again, or has gone: nobody waits for it any more. True if it was the last one that
-        another child waited for."""
+        """Stop waiting for a child that has replied or gone down. Return whether that confirms a returning child."""
         for waits in self._unconfirmed.values():
             waits.discard(other)
         ready = [child for child, waits in self._unconfirmed.items() if not waits]
@@ -279,14 +285,13 @@ class KnownChildren:
 
     @property
     def _confirmed(self) -> Mapping[int, Identity | None]:
-        """The identities of the children that may take part, if these are right."""
+        """The identities of the children that are not awaiting confirmation."""
         if not self._unconfirmed:
             return self.identities
         return {child: identity for child, identity in self.identities.items() if child not in self._unconfirmed}
 
     def ask(self, child: int) -> None:
-        """Look up the child's root, and decide again which children take part. Nothing is sent to a fenced child: it is
-        asked when its fence ends."""
+        """Probe the child's root and decide admission again. A fenced child is probed only when its fence ends."""
         if not self._closed and child not in self._afr.laggards.fenced:
             self._go_on(self._look_up_root(child))
 
@@ -308,13 +313,13 @@ class KnownChildren:
         except Exception as error:
             trouble = f"its root cannot be looked up: {self._failure(child, error).strerror}"
         if self._asked.get(child) is not question:
-            return  # the child went down meanwhile, or was asked again
+            return  # the child went down or was probed again meanwhile
         del self._asked[child]
         if xdata is None:
             self.heard.add(child)
             if self.checking:
                 self._keep_out(child, trouble)
-            self._afr.graph.node_changed()  # the program that opens the volume waits for this answer
+            self._afr.graph.node_changed()  # the code that opens the volume waits for this reply
         elif self._learn_places(child, xdata):
             for each in (child, *self.identities):
                 self.ask(each)
@@ -322,10 +327,10 @@ class KnownChildren:
             self._learn(child, xdata)
 
     def _learn_places(self, child: int, xdata: Xdata) -> bool:
-        """Learn from a root which copies the spec renames, reorders or leaves out (see `left_out`).
+        """Learn from a root which replicas the spec renames, reorders or omits.
 
-        True if that is news. Then all children must be asked again: the order of the ids in earlier answers was not
-        known, and there are more keys to ask for.
+        Return True if this is new. All children must then be probed again, because the order of the UUIDs in earlier
+        replies was unknown and there are more keys to request.
         """
         afr = self._afr
         self._copies_on_root[child] = xdata.get(afr.copies.keys.copies)
@@ -345,8 +350,11 @@ class KnownChildren:
         copies.keys = Keys.of(self._afr.name, pending, copies.keys.dirty, copies.keys.arbiters)
 
     def _learn_who_was_forgotten(self) -> None:
-        """No root lists a copy any more that a person has taken out through another program. One that the spec leaves
-        out need not be blamed then. And nobody waits for what the copy alone had."""
+        """Detect replicas that were removed through another client, which no root lists any more.
+
+        Such a replica no longer needs to be blamed if the spec omits it, and nobody waits for the changes that only it
+        had.
+        """
         copies = self._afr.copies
         lists = [unpacked(self._copies_on_root.get(child)) for child in self.admitted]
         if lists and all(lists):
@@ -357,20 +365,22 @@ class KnownChildren:
                 self._afr.behind.given_up(copy)
 
     def _must_ask_again(self, child: int, xdata: Xdata, moment: int) -> bool:
-        """Learn the child's milestones. True if its answer does not count, as it may be out of date: then the child is
-        asked again. Other children may be asked again, too."""
+        """Record the child's generation numbers. Return True if the reply may be out of date and was discarded.
+
+        The child is then probed again. Other children may be probed again in either case.
+        """
         again = self._milestones.learn(child, self._identity(child, xdata), xdata, moment)
-        # One that is down is asked when it comes: a lookup that fails would keep it out, as if it were up.
+        # A child that is down is probed when it comes up. A failed lookup now would reject it as if it were up.
         for other in sorted(again & {child, *self.identities, *self._asked}):
             self.ask(other)
         return child in again
 
     def _identity(self, child: int, xdata: Xdata) -> Identity | None:
-        """The ids on a root, in the order of the spec."""
+        """Return the identity on a root, in spec order."""
         return self._places_on(child).seen(Identity.read(xdata.get(self.key)))
 
     def _learn(self, child: int, xdata: Xdata) -> None:
-        """Take over a child's answer, and decide again if it says anything new."""
+        """Record a child's reply, and decide admission again if anything changed."""
         self.heard.add(child)
         self.blaming[child] = bool(xdata.get(COUNT_KEY))
         self._learn_mirrors_above(child, xdata)
@@ -391,7 +401,10 @@ class KnownChildren:
             self._afr.graph.node_changed()
 
     def _learn_mirrors_above(self, child: int, xdata: Xdata) -> None:
-        """A mirror above has one id for this whole afr. An earlier mirror of the same bricks had one for each."""
+        """Detect a mirror above from the identities of other mirrors on the roots.
+
+        A mirror above gives this whole afr one UUID, whereas an earlier mirror of the same bricks gave each its own.
+        """
         afr = self._afr
         parsed = [(parse_key(key, xdata), value) for key, value in xdata.items() if isinstance(value, bytes)]
         self._other_ids[child] = {id for key, id in parsed if key and key[1] is Field.IDENTITY and key[0] != afr.name}
@@ -400,12 +413,14 @@ class KnownChildren:
 
     @property
     def _owes_identity(self) -> bool:
-        """An identity is written only while no answer is awaited. So the last answer starts that, also if it says
-        nothing new."""
+        """Whether an identity is due to be written.
+
+        Writes start only when no probe is in flight, so the last reply must trigger them even if it brings nothing new.
+        """
         return self._admission.write is not None or self._lost_identity() is not None
 
     def _learn_identity(self, child: int, identity: Identity | None) -> bool:
-        """Take over a child's identity. True if it is news."""
+        """Record a child's identity. Return whether anything changed."""
         news = child not in self.identities or self.identities[child] != identity
         self.identities[child] = identity
         self._troubles.pop(child, None)
@@ -420,26 +435,30 @@ class KnownChildren:
         return news
 
     def _tell_new_copies(self, child: int, identity: Identity | None) -> Conversation:
-        """Tell the server of a child which new copies this program knows (see `new_copies`)."""
+        """Register the replicas that this client knows with the child's server."""
         for question in questions(self._afr, child, identity):
             try:
                 yield self._afr.children[child].getxattr(Call(pid=INTERNAL_PID), ROOT_LOC, question)
-            except Exception as error:  # an older server refuses, which does no harm
+            except Exception as error:  # an older server refuses, which is harmless
                 self._failure(child, error)
 
     def _ask_children_without_identity(self, child: int) -> None:
-        """`child` has an identity that another client wrote. That client may have written to the others, too, after
-        they answered."""
+        """Probe blank children again, because `child` has an identity written by another client.
+
+        That client may have initialized the others too, after they replied.
+        """
         for other in [each for each, identity in self.identities.items() if identity is None]:
             if other != child and other not in self._asked:
                 del self.identities[other]
                 self.ask(other)
 
-    # --- deciding ----------------------------------------------------------------------------------------------------
+    # --- admission ---------------------------------------------------------------------------------------------------
 
     def _decide(self, better: bool) -> None:
-        """Decide which children take part, and at first use write the next identity. `better`: a child came or told
-        something new, so more may be possible than before."""
+        """Decide which children are admitted, and at first use write the next identity.
+
+        `better` means that a child connected or reported new state, so operations that failed may now succeed.
+        """
         afr = self._afr
         if self._waits_for_others():
             self.explain()
@@ -450,22 +469,23 @@ class KnownChildren:
             names = [child.name for child in afr.children]
             if not self._new_ids and not any(self.identities.values()):
                 self._new_ids = tuple(afr.seams.new_gfid() for _ in names)
-            if self._new_ids:  # a GlusterFS volume has its own, which it may have told only now
+            if self._new_ids:  # a GlusterFS volume uses its own id, which it may have only just reported
                 self._new_ids = tuple(self._volume_ids.get(child, own) for child, own in enumerate(self._new_ids))
-            # Not again while this client runs: if all disks are unmounted, the empty mount points are no new mirror.
+            # Never initialize again in this client: if all disks are unmounted, the empty mount points are not a new
+            # mirror.
             new_ids = () if self._milestones.know_a_copy else self._new_ids
             serving: Collection[int] = afr.copies.up if afr.state is State.UP else ()
             unfilled = {child: mark.why for child, mark in self.filling.marks.items()}
             gone_back = self._milestones.gone_back
             identities = self._confirmed
             retired = replaced_before(identities, self.predecessors, self._witnesses)
-            # Also if it takes part already: no other program would see what this one writes there.
+            # A replaced disk is dropped even if it is serving, since no other client would see what is written there.
             serving = [child for child in serving if child not in retired]
             older = replaced(identities, self._milestones.notes) | retired
-            for child in identities:  # it may share no id any more with those that are here
+            for child in identities:  # it may no longer share any UUID with the children that are present
                 if self._milestones.is_given_up(child, identities) and not was_forgotten(child, identities):
                     older.setdefault(child, REPLACED)
-            if not serving:  # else the others keep it out
+            if not serving:  # otherwise the serving children already exclude it
                 older |= dict.fromkeys(self._of_another_mirror(identities), ANOTHER_MIRROR)
             together = self.filling.behind_each_other
             self._admission = admit(names, identities, serving, new_ids, gone_back, unfilled, older, together)
@@ -486,8 +506,11 @@ class KnownChildren:
             self._go_on(self._write_identity(*lost, CREATE))
 
     def _of_another_mirror(self, identities: Mapping[int, Identity | None]) -> list[int]:
-        """The children that share no id with the copies that this program has used. All servers may be back without
-        their disks, and a command may have begun a new mirror there: the program would find all its files gone."""
+        """Return the children that share no UUID with the replicas this client has used.
+
+        All servers may have restarted without their disks, and a command may have initialized a new mirror there. This
+        client would then find all its files gone.
+        """
         used = self._ids_used - {NO_ID}
         return [
             child
@@ -496,8 +519,11 @@ class KnownChildren:
         ]
 
     def _lost_identity(self) -> tuple[int, Identity] | None:
-        """A GlusterFS volume loses the attributes of its root when it moves to other bricks. Its id here is the one
-        that glusterd has given it. So the other copies still know it, and it gets its identity back."""
+        """Return a GlusterFS child that has lost its identity, together with the identity to restore.
+
+        A GlusterFS volume loses its root xattrs when it moves to other bricks. Its UUID here is the id that glusterd
+        gave it, so the other replicas still recognize it.
+        """
         for child, volume_id in self._volume_ids.items():
             if self.checking and child in self.identities and self.identities[child] is None:
                 for other in filter(None, map(self.identities.get, sorted(self.admitted))):
@@ -506,13 +532,15 @@ class KnownChildren:
         return None
 
     def _waits_for_others(self) -> bool:
-        """At the start every child is heard before any takes part. Otherwise the fastest would win: the disk of another
-        mirror, or a copy that was forgotten. A child that stays silent is waited for no longer than
-        `HEARING_SECONDS`."""
+        """Return whether admission at startup must still wait for more children to reply.
+
+        Without this wait the fastest child would win, even a disk of another mirror or a removed replica. A silent
+        child is waited for at most `HEARING_SECONDS`.
+        """
         if not self._hears or not self.checking:
             return False
         count = len(self._afr.children)
-        if len(self.heard) == count or 2 * len(agreeing(self.identities)) > count:  # the others cannot outvote these
+        if len(self.heard) == count or 2 * len(agreeing(self.identities)) > count:  # the rest cannot outvote them
             self._hears = False
             return False
         if not self._timed and any(node.remote for node in children_first(self._afr)):
@@ -527,8 +555,7 @@ class KnownChildren:
             self._decide(better=True)
 
     def _write_identity(self, child: int, identity: Identity, flags: int) -> Conversation:
-        """Write an identity on a child's root, and sync it: a child that lost its identity with its power would be kept
-        out."""
+        """Write an identity to a child's root and sync it. A child that lost it in a power cut would be rejected."""
         write = self._writing = object()
         node, call, root = self._afr.children[child], Call(pid=INTERNAL_PID), Fd(ROOT_GFID, is_dir=True)
         keys = self._afr.copies.keys
@@ -554,8 +581,7 @@ class KnownChildren:
             self._after_write(child, identity, failure)
 
     def _after_write(self, child: int, identity: Identity, error: OSError | None) -> None:
-        """Ask the child for its identity again: another client may have written one first (EEXIST), and then that one
-        counts."""
+        """Read the identity back after a write. If another client wrote first (EEXIST), its value wins."""
         if child not in self.identities:
             self._decide(better=False)
         elif error is None or error.errno == errno.EEXIST:
@@ -569,7 +595,7 @@ class KnownChildren:
             self._afr.graph.node_changed()
 
     def _stop_checking(self, child: int, reason: str) -> None:
-        """A child cannot store its identity: use all children without a check."""
+        """Admit all children unchecked, because one cannot store its identity."""
         name = self._afr.children[child].name
         log.warning(
             "%s: %s refuses %s (%s), so no child is checked: an empty or wrong disk would be taken for a copy",
@@ -578,49 +604,54 @@ class KnownChildren:
         self._unchecked = True
 
     def _keep_out(self, child: int, trouble: str) -> None:
-        """A child that is up does not answer as it should: do without it until it does."""
+        """Exclude a child that is up but failing, until it replies properly."""
         self._forget(child)
         self._troubles[child] = trouble
         self._decide(better=False)
 
     @property
     def admitted(self) -> frozenset[int]:
-        """The children that belong to this afr and are up. One of them does not take part if it owes an answer, or
-        misses what another copy alone has (see `behind`)."""
+        """The children that are up and are members of this afr.
+
+        An admitted child still does not serve while it is fenced, or is outdated relative to an offline replica.
+        """
         return self._admission.admitted
 
     def is_forgotten(self, child: int) -> bool:
-        """Whether a copy that is away is on no list of those that are here: a person has taken it out."""
+        """Return whether a child is down and has been removed from the online replicas' member lists."""
         return self._afr.children[child].state is State.DOWN and self.is_unlisted(child)
 
     def is_unlisted(self, child: int) -> bool:
-        """Whether no other copy lists this one. A disk or an empty mount point may still stand in its place."""
+        """Return whether no other replica lists this one. A disk or empty mount point may still be in its place."""
         return is_on_no_list(child, {other: each for other, each in self.identities.items() if other != child})
 
     @property
     def kept_out(self) -> set[int]:
-        """The children that are up, and do not take part until a person accepts them."""
+        """The rejected children: up, but not admitted until the operator accepts them."""
         return set(self._admission.reasons)
 
     @property
     def unfilled(self) -> frozenset[int]:
-        """The children that are kept out only because they are not complete, and no complete one is there."""
+        """The children that are rejected only because they are incomplete and no complete replica is present."""
         return self._admission.unfilled
 
     @property
     def _not_taking_part(self) -> set[int]:
-        """The children that are up and do not take part, for any reason but that they owe an answer."""
+        """The children that are up but not serving, for any reason other than a fence."""
         held_back = self.admitted - self._afr.copies.up - self._afr.laggards.fenced
         return self.kept_out | self._troubles.keys() | held_back
 
     async def _watch(self) -> None:
-        """Ask all children again while one does not take part: its trouble may have ended, or another client may have
-        accepted it, or forgotten the copy that it waits for. Then the ids have changed on every child."""
+        """Probe all children periodically while one is up but not serving.
+
+        Its fault may have cleared. Or another client may have accepted it, or removed the replica it is waiting for,
+        which changes the UUID lists on every child.
+        """
         while self._not_taking_part:
             await self._afr.seams.clock.sleep(RETRY_SECONDS)
             for child in sorted((self.identities.keys() | self._troubles.keys()) - self._asked.keys()):
                 self.ask(child)
-            if self._afr.behind.told:  # the program that has said so may have ended
+            if self._afr.behind.told:  # the client that reported it as outdated may have exited
                 self._decide(better=True)
         self._watching = False
 
@@ -633,35 +664,37 @@ class KnownChildren:
         self._confirm(child)
 
     def new_id(self, child: int) -> bytes:
-        """A GlusterFS volume gets its own id, unless that was in use here before."""
+        """Return a new UUID for a child. A GlusterFS volume gets its volume id, unless that was used here before."""
         used = {each for ids in self.predecessors.values() for each in ids}
         used.update(each for identity in filter(None, self.identities.values()) for each in identity.everyone)
         volume_id = self._volume_ids.get(child)
         return self._afr.seams.new_gfid() if volume_id is None or volume_id in used else volume_id
 
-    # --- which copies there are --------------------------------------------------------------------------------------
+    # --- member lists ------------------------------------------------------------------------------------------------
 
     def _places_on(self, child: int) -> Places:
-        """Where the copies stand in the lists on this child's root. They differ from those of other roots if the child
-        was forgotten, or was away when another copy was. And another program may have forgotten a copy just now: then
-        those behind it have moved up."""
+        """Return the replicas' positions in the lists on this child's root.
+
+        They differ from those on other roots if the child was removed, or was offline when another replica was. Another
+        client may also have just removed a replica, which moves the later ones up.
+        """
         own = self._copies_on_root.get(child)
         return Places.of(self._afr.copies.keys.pending, own) if own else self._places
 
     def members(self, child: int) -> list[int]:
-        """The copies that belong to this afr according to a child's root, in the order of its lists."""
+        """Return the members according to a child's root, in the order of its lists."""
         identity = self.identities.get(child)
         in_order = self._places_on(child).sorted(range(len(self._afr.copies.keys.pending)))
         return [copy for copy in in_order if identity is not None and identity.at(copy) != NO_ID]
 
     def milestones_on(self, child: int) -> tuple[str, ...]:
-        """By copy, the key under which its milestone stands on this child's root."""
+        """Return the key of each replica's generation number on this child's root."""
         order = self._places_on(child).order or range(len(self._afr.copies.keys.pending))
         every = milestone_keys(self._afr.name, len(order))
         return tuple(every[place] for place in order)
 
     async def read_lists(self) -> None:
-        """Read the lists of copies on the roots again, before something is written by them."""
+        """Reread the member lists on the roots. Call before a write that depends on their order."""
         copies, key = self._afr.copies, self._afr.copies.keys.copies
         call = Call(pid=INTERNAL_PID, xdata={key: 1})
         for outcome in await fan_out(copies.children_up(), Translator.lookup, call, ROOT_LOC):
@@ -670,8 +703,7 @@ class KnownChildren:
         self._learn_who_was_forgotten()
 
     async def tell_copies(self) -> None:
-        """Write the keys of all copies on every root. A client whose spec leaves a copy out reads there that this copy
-        exists."""
+        """Write all members' pending keys to every root, so that a client whose spec omits a replica learns of it."""
         afr = self._afr
         if self._places.others or len(afr.copies.up) < len(afr.children):
             return
@@ -687,21 +719,23 @@ class KnownChildren:
     # --- conversations -----------------------------------------------------------------------------------------------
 
     def _failure(self, child: int, error: Exception) -> OSError:
-        """What a child has raised, as an error with a reason for people. A bug is logged with its traceback, as no
-        caller is there to get it."""
+        """Convert a child's exception to an `OSError` with a readable reason.
+
+        A bug is logged with its traceback, since there is no caller to raise it to.
+        """
         if isinstance(error, OSError):
             return with_errno(error)
         said = fault_in_words(error)
         if self._bugs_told.get(child) != said:
             self._bugs_told[child] = said
             log.error("%s: %s", self._afr.name, said, exc_info=error)
-        return OSError(errno.EIO, BUG + said.replace(",", ""))  # commas part the reasons of several children
+        return OSError(errno.EIO, BUG + said.replace(",", ""))  # commas separate the reasons of different children
 
     def _go_on(self, conversation: Conversation, answer: ReplyFuture[Any] | None = None) -> None:
-        """Start a conversation, or continue it with the answer that it waited for.
+        """Start a conversation, or resume it with the reply it was waiting for.
 
-        It runs in this call as long as the child answers at once. So a graph of such children is up as soon as it is
-        open, and no task is started.
+        It runs synchronously for as long as the child replies immediately. A graph of such children is therefore up as
+        soon as it is opened, without starting a task.
         """
         try:
             awaited = next(conversation) if answer is None else _hand_over(answer, conversation)
@@ -714,7 +748,7 @@ class KnownChildren:
 
 
 def _hand_over(answer: ReplyFuture[Any], conversation: Conversation) -> Awaitable[Any]:
-    """Continue a conversation with a settled answer. Returns the next thing that it waits for."""
+    """Resume a conversation with a settled reply, and return the next awaitable."""
     try:
         reply = answer.result()
     except Exception as error:

@@ -1,16 +1,16 @@
-"""Laggards: children that have not answered `laggard-timeout` seconds after a quorum has. Callers do not wait for them.
+"""Fencing of stragglers: replicas that have not replied within `laggard-timeout` after a quorum has.
 
-A laggard is treated like a child that went down: it takes no further part, is blamed for each change that it misses,
-and is not read. But its connection stands, and it may still carry out every request that it has, at any time. So it is
-fenced until it has answered them all:
+Callers do not wait for a straggler. Like an offline replica, it is excluded from further operations, blamed for each
+change it misses, and not read. But it is still connected and may execute its outstanding requests at any time, so it is
+fenced until it has replied to all of them:
 
-- Nothing new is sent to it, except that callers withdraw the lock requests that wait there.
-- The locks that it has granted, or may still grant, are kept. So a late change meets neither a newer change nor a heal.
-  When the fence ends the locks are given back, and the child is healed like any other.
-- An object whose good copies are all on fenced children is EIO: the other copies have missed something of it.
+- Nothing new is sent to it, except withdrawals of lock requests that are blocked there.
+- The locks it has granted, or may still grant, are kept, so a late change cannot collide with a newer change or a heal.
+  When the fence ends, the locks are released and the replica is healed like any other.
+- An object whose only good copies are on fenced replicas gives EIO, because the other copies are stale.
 
-If the connection is cut, the child drops the locks, and the fence ends. One case differs: the child is itself a
-cluster. Then some of its children may still be up and hold their locks, so the fence stays.
+If the connection is lost, the child drops the locks and the fence ends. The exception is a child that is itself a
+cluster: some of its children may still be up and hold their locks, so the fence remains.
 """
 
 from __future__ import annotations
@@ -59,10 +59,10 @@ _patient: ContextVar[Laggards | None] = ContextVar("patient", default=None)
 
 
 def enough(answered: Mapping[int, int], before: Collection[int], good: Collection[int], quorum: Quorum) -> bool:
-    """True if a quorum with a good copy in it has given one and the same answer. Then the others may be left behind.
+    """Return whether a quorum that includes a good replica has given the same reply, so the rest can be left.
 
-    `answered` has the errno of each child that has answered, 0 for success. `before` are children that have succeeded
-    in this step already. EAGAIN says that another client holds a lock; it counts like success. ENOTCONN is no answer.
+    `answered` maps each replica that has replied to its errno, or 0 for success. `before` are the replicas that already
+    succeeded in this step. EAGAIN (another client holds the lock) counts as success, and ENOTCONN as no reply.
     """
     groups: dict[int, set[int]] = {0: set(before)}
     for child, code in answered.items():
@@ -72,25 +72,25 @@ def enough(answered: Mapping[int, int], before: Collection[int], good: Collectio
 
 
 Unlock: TypeAlias = tuple[Lock, Call, str]
-"""A lock, and the call and domain with which it was taken."""
+"""A lock, with the call and domain that took it."""
 
 
 @define(eq=False)
 class Fence:
-    """The fence around one child."""
+    """The state of one fenced replica."""
 
     owed: int = 0
-    """How many answers are still to come."""
+    """The number of outstanding replies."""
     unlocks: list[Unlock] = field(factory=list)
-    """To be sent when all answers have come."""
+    """Unlocks to send once all replies have arrived."""
     returned: list[Unlock] = field(factory=list)
-    """Unlocks that did not reach all of a cluster, as it went down. They are sent again when it is up."""
+    """Unlocks that did not reach all of a cluster because it went down. They are resent when it is up."""
     released: list[Fd] = field(factory=list)
     """Fds that callers have closed. The child may still open them late, so they are released again at the end."""
 
 
 class Laggards:
-    """The fenced children of one afr, by index; and the waiting for answers, which a new fence may end."""
+    """Tracks the fenced replicas of an afr, and waits for replies subject to `laggard-timeout`."""
 
     def __init__(
         self,
@@ -102,16 +102,16 @@ class Laggards:
     ) -> None:
         self._copies = copies
         self.timeout = timeout
-        """`laggard-timeout`. 0: callers wait for ever."""
+        """The value of `laggard-timeout`; 0 means wait indefinitely."""
         self._clock = clock
         self._take_part = take_part
-        """Called when children are fenced, and when a fence ends."""
+        """Called when a fence starts or ends."""
         self._ask_identity = ask_identity
         self.fences: dict[int, Fence] = {}
         self._fenced_good: dict[Gfid, frozenset[int]] = {}
-        """By object, the fenced children that alone have good copies, as far as is known."""
+        """The good replicas of each object whose known good copies are all fenced."""
         self._waiting: list[ReplyFuture[None]] = []
-        """One future for each caller that waits for an answer: resolved when a child is fenced."""
+        """One future per caller waiting for replies, resolved when a replica is fenced."""
         self._closed = False
 
     @property
@@ -119,12 +119,14 @@ class Laggards:
         return self.fences.keys()
 
     def fenced_since(self, fences: Mapping[int, Fence]) -> set[int]:
-        """The children that were fenced since an earlier moment. `fences` are all fences of that moment."""
+        """Return the replicas fenced since `fences`, an earlier snapshot of all fences, was taken."""
         return {child for child, fence in self.fences.items() if fences.get(child) is not fence}
 
     def readable(self, gfid: Gfid, copies: frozenset[int]) -> frozenset[int]:
-        """Choose the copies that may be read, among `copies` that no copy blames. If fenced children alone have good
-        copies of the object, none of the others may be read: they have missed something."""
+        """Return which of the unblamed `copies` may be read.
+
+        If only fenced replicas have good copies of the object, the others are stale and must not be read.
+        """
         return copies & self._fenced_good.get(gfid, copies)
 
     # --- waiting -----------------------------------------------------------------------------------------------------
@@ -147,14 +149,16 @@ class Laggards:
         return _patient.get() is self
 
     async def until_unfenced(self, seconds: float) -> None:
-        """Wait until no child is fenced, but at most `seconds`."""
+        """Wait until no replica is fenced, but at most `seconds`."""
         deadline = self._clock.monotonic() + seconds
         while self.fences and self._clock.monotonic() < deadline:
             await self._clock.sleep(min(seconds, max(self.timeout, POLL_SECONDS)))
 
     def wait_policy(self, good: Callable[[], Collection[int]]) -> Wait | None:
-        """How a transaction waits for the answers in each phase. None: until all have come. `good` returns the children
-        whose copies are good."""
+        """Return how a transaction waits for the replies of each phase, or None to wait for all.
+
+        `good` returns the replicas that have good copies.
+        """
         if not self.timeout:
             return None
 
@@ -164,14 +168,14 @@ class Laggards:
         return wait
 
     async def fan_out(self, fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> list[Outcome[R]]:
-        """Wind a fop to every child that is up. A laggard counts as ENOTCONN."""
+        """Send a fop to every online replica. A straggler's outcome is ENOTCONN."""
         copies = self._copies
         if not self.timeout:
             return await fan_out(copies.children_up(), fop, *args, **kwargs)
         return await self.gather(wind(copies.children_up(), fop, *args, **kwargs), frozenset(copies.up))
 
     async def ask_one(self, child: int, ask: Callable[[Translator], Awaitable[R]], others: Collection[int]) -> R:
-        """Ask one child for something that the `others` could answer as well. ENOTCONN: it is fenced, or lags now."""
+        """Send one replica a request that the `others` could also serve. Raise ENOTCONN if it is fenced or late."""
         node = self._copies.children[child]
         if not self.timeout:
             return await ask(node)
@@ -189,18 +193,19 @@ class Laggards:
         before: Collection[int] = (),
         withdraw: Callable[[], object] | None = None,
     ) -> list[Outcome[R]]:
-        """Wait for all outcomes, but not for laggards. As soon as the answers are `enough`, the missing ones have
-        `laggard-timeout` left. When that is over there are two cases:
+        """Wait for all outcomes except those of stragglers.
 
-        - A lock request may rightly wait for ever. So it is withdrawn first, by `withdraw`, and has the same time again
-          to end. From then on the lock counts as not held, even if the child grants it late.
-        - Any other request: the child is fenced, and its outcome is ENOTCONN.
+        Once the replies are `enough`, the remaining replicas have `laggard-timeout` left. After that:
 
-        If all missing children are fenced already, they are left behind at once. A lock request does not even wait for
-        enough answers then: the lock that it waits for may be given back only when the fence ends.
+        - A lock request may legitimately block indefinitely. It is first withdrawn with `withdraw` and gets the same
+          time again to complete. From then on the lock counts as not held, even if it is granted late.
+        - For any other request, the replica is fenced and its outcome is ENOTCONN.
+
+        If all remaining replicas are already fenced, they are abandoned immediately. A lock request then does not even
+        wait for enough replies, because the lock it is blocked on may not be released until the fence ends.
         """
         copies, clock = self._copies, self._clock
-        if copies.unfilled:  # the last complete copy is waited for: the others may not go on without it
+        if copies.unfilled:  # always wait for the last complete replica, since resyncing ones cannot serve alone
             good = frozenset(good) - copies.unfilled
         deadline = math.inf
         withdrawn: list[Outcome[R]] = []
@@ -228,12 +233,12 @@ class Laggards:
         outcomes = await answers.all()
         for outcome in withdrawn:
             if outcome.ok and unlock is not None:
-                unlock()  # the grant was on its way, or the child cannot withdraw a request that waits
+                unlock()  # the grant was in flight, or the child cannot withdraw a blocked request
                 outcome.value, outcome.error = None, fail(errno.ECANCELED, outcome.child.name)
         return outcomes
 
     async def _answer_or_fence(self, missing: Collection[tuple[Outcome[R], ReplyFuture[R]]], seconds: float) -> bool:
-        """Wait for the next answer, or until a child is fenced. False if neither came in time."""
+        """Wait for the next reply or a new fence. Return False on timeout."""
         news: ReplyFuture[None] = ReplyFuture()
         for _, answer in missing:
             answer.when_settled(partial(news.resolve, None))
@@ -246,7 +251,7 @@ class Laggards:
     # --- fences ------------------------------------------------------------------------------------------------------
 
     def _leave_behind(self, answers: Answers[R]) -> None:
-        """Fence every child that has not answered. Its outcome is ENOTCONN."""
+        """Fence every replica that has not replied, and set its outcome to ENOTCONN."""
         copies = self._copies
         for outcome, answer in answers.give_up():
             child, name = copies.index[outcome.child], outcome.child.name
@@ -264,7 +269,7 @@ class Laggards:
             news.resolve(None)
 
     def _expect(self, child: int, fence: Fence, answer: ReplyFuture[Any]) -> None:
-        """The fence cannot end before this answer."""
+        """Keep the fence until this reply arrives."""
         fence.owed += 1
         answer.when_settled(partial(self._answered, child, fence))
 
@@ -273,7 +278,7 @@ class Laggards:
         self._proceed(child, fence)
 
     def _proceed(self, child: int, fence: Fence) -> None:
-        """When all answers have come, send the unlocks. When those are answered too, end the fence."""
+        """Send the deferred unlocks once all replies have arrived, and end the fence once those have completed."""
         if fence.owed or self._closed or self.fences.get(child) is not fence:
             return
         unlocks, fence.unlocks = fence.unlocks, []
@@ -302,7 +307,7 @@ class Laggards:
         return self._copies.children[child].state is State.DOWN
 
     def _end_fence(self, child: int) -> None:
-        """The child owes no answer and holds no lock: let it take part again, if it is up."""
+        """Let a replica with no outstanding replies or locks serve again, if it is up."""
         log.info("%s: %s has caught up", self._copies.name, self._copies.children[child].name)
         for fd in self.fences.pop(child).released:
             self._copies.children[child].release(fd)
@@ -312,39 +317,41 @@ class Laggards:
             self._ask_identity(child)
 
     def _forget_good_copies(self, child: int) -> None:
-        """The child is no longer fenced, and is asked again which copies it has."""
+        """Drop the `_fenced_good` entries of a replica that is no longer fenced and can be inspected again."""
         for gfid in [gfid for gfid, good in self._fenced_good.items() if child in good]:
             del self._fenced_good[gfid]
 
     def give(self, answers: Answers[Any], children: Collection[int], lock: Lock, call: Call, domain: str) -> None:
-        """Wind an unlock. A fenced child gets it when its fence ends."""
+        """Send an unlock. For a fenced replica it is deferred until all its replies have arrived."""
         for child in children if self.fences else ():
             if child in self.fences:
                 self.fences[child].unlocks.append((lock, call, domain))
         lock.give(answers, self.unfenced(children), call, domain)
 
     def unfenced(self, children: Collection[int]) -> Sequence[Translator]:
-        """The nodes of those children that are not fenced, in their order."""
+        """Return the translators of those `children` that are not fenced, in order."""
         nodes = self._copies.children
         if not self.fences and len(children) == len(nodes):
             return nodes
         return [nodes[child] for child in sorted(children) if child not in self.fences]
 
     def release(self, child: int, fd: Fd) -> None:
-        """Release an fd that the child was asked to open. If the child is fenced, release it again at the end."""
+        """Release an fd that the child was asked to open, and again when its fence ends if it is fenced."""
         self._copies.children[child].release(fd)
         if child in self.fences:
             self.fences[child].released.append(fd)
 
     def cut(self, child: int) -> None:
-        """The child is down. Its fence ends, unless it is a cluster: no request can arrive any more, and the child has
-        dropped its locks."""
+        """Handle a child going down: end its fence, unless it is a cluster.
+
+        No request can reach it any more, and it has dropped its locks.
+        """
         if all(len(node.below) < 2 for node in children_first(self._copies.children[child])):
             self.fences.pop(child, None)
             self._forget_good_copies(child)
 
     def back(self, child: int) -> None:
-        """The child is up again."""
+        """Handle a child coming back up: resend the unlocks that did not reach it."""
         fence = self.fences.get(child)
         if fence is not None:
             fence.unlocks += fence.returned
@@ -352,5 +359,5 @@ class Laggards:
             self._proceed(child, fence)
 
     def close(self) -> None:
-        """The graph is about to stop: let no child take part again."""
+        """Keep fences from ending, because the graph is shutting down."""
         self._closed = True

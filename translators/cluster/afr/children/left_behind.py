@@ -1,13 +1,13 @@
-"""A copy that was away, and is back, says itself that it misses changes, until it is healed.
+"""Detection of outdated local replicas, which get a marker on their own root until they are healed.
 
-Only the other copies have on record what it missed. If they go before the heal, it looks like a whole copy to every
-program that starts then: old files would be read, and removed ones would be back. So its root gets a mark (see
-`filling`), and it takes no part alone. Where any two quorums share a copy, no such mark is needed. Copies on servers
-get none, as a healer of GlusterFS would not take it back.
+Only the other replicas record what a returning replica missed. If they went offline before the heal, a newly started
+client would take it for complete, read stale files and see removed ones. Its root therefore gets the resync marker,
+which keeps it from serving alone. This is unnecessary if any two quorums overlap. Remote replicas get no marker,
+because GlusterFS's healer would not clear it.
 
-A program that has made the changes knows it by itself (see `behind`). Others see at their start that one of two copies
-blames the other. If each blames the other, the marked objects tell which of them miss something. A conflict does not
-count: no heal ends it, and it must not keep the other files from being used.
+The client that made the changes already knows which replica is outdated (see `Behind`). Other clients see at startup
+that one of two replicas blames the other. If they blame each other, the objects with pending counters show which one is
+outdated. Split-brain does not count: no heal resolves it, and it must not make the other files unavailable.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from ..replica_set import ReplicaSet
 from ..verdict import direction
 
 Blaming: TypeAlias = Mapping[int, bool]
-"""By child: does its root say that any object is to be healed elsewhere?"""
+"""Whether each child's root reports any object that needs a heal on another replica."""
 
 
 def left_behind(afr: ReplicaSet, blaming: Blaming) -> Mapping[int, frozenset[int]]:
-    """The copies that take part and miss changes, each with those that have them."""
+    """Return the online replicas that are outdated, each with the replicas that have its missed changes."""
     if not _get_marks(afr):
         return {}
     up = afr.copies.up
@@ -49,21 +49,23 @@ def left_behind(afr: ReplicaSet, blaming: Blaming) -> Mapping[int, frozenset[int
 
 
 def blame_each_other(afr: ReplicaSet, blaming: Blaming) -> bool:
-    """Two copies are both here, and may both be behind."""
+    """Return whether both replicas of a pair are online and may both be outdated."""
     up = afr.copies.up
     return len(afr.copies.names) == len(up) == 2 and all(map(blaming.get, up)) and _get_marks(afr)
 
 
 def may_blame_unseen_copy(afr: ReplicaSet, blaming: Blaming) -> bool:
-    """One of two copies is here and bears marks. This program has not had the other one yet."""
+    """Return whether one replica of a pair is online with pending heals and this client never saw the other."""
     copies = afr.copies
     is_alone = len(copies.names) == 2 and len(copies.up) == 1 and not any(copies.departures)
     return is_alone and all(map(blaming.get, copies.up)) and _get_marks(afr)
 
 
 async def remember_blamed_copy(afr: ReplicaSet) -> None:
-    """The copy that is away may have missed changes of an earlier program. Then it is `behind` here, too: a program
-    that has read the newer files must not get the older ones when the disks change places."""
+    """Treat the offline replica as outdated if it missed changes of an earlier client.
+
+    A client that has read the newer files must not get the older ones when the disks are swapped.
+    """
     with suppress(OSError):
         marked = sorted(await afr.healer.marked() or ())[:LOOKED_AT_MAX]
         async with aclosing(marked_copies(afr, marked)) as found:
@@ -78,8 +80,10 @@ def _get_marks(afr: ReplicaSet) -> bool:
 
 
 async def behind_beside_conflicts(afr: ReplicaSet) -> set[int]:
-    """The copies that miss something which a heal would give them. An object that only one copy has may wait for a
-    decision about its name, so its directory has to tell."""
+    """Return the replicas that lack something that a heal would give them.
+
+    An object that exists on only one replica may be part of an entry split-brain, so its directory decides.
+    """
     behind, marked = set[int](), sorted(await afr.healer.marked() or ())
     if len(marked) > LOOKED_AT_MAX:
         return set(afr.copies.up)
@@ -95,8 +99,10 @@ async def behind_beside_conflicts(afr: ReplicaSet) -> set[int]:
 
 
 async def _behind_in_names(afr: ReplicaSet, directory: Gfid) -> set[int]:
-    """The same for a directory of which every copy is blamed. Its record stays until the last conflict in it is
-    decided, so it lists names that are healed, too."""
+    """Like `behind_beside_conflicts`, for a directory in which every replica is blamed.
+
+    Its journal is kept until its last conflict is resolved, so it also lists entries that are already healed.
+    """
     call, behind = afr.copies.own_call(), set[int]()
     for name, parts in (await first_missed(afr, call, directory)).items():
         missing = {child for child, stood in parts.items() if stood != LACKED}

@@ -1,10 +1,10 @@
-"""Which copies a spec names, and in which order: it may reorder them, add one, or leave some out.
+"""Mapping between a spec's children and the stored member list, which a spec may reorder, extend or shorten.
 
-A copy that is left out misses every change, like a child that is down. So the copies in use must blame it. Example: a
-person takes one disk of a mirror on a journey, and both disks are used alone. If neither blamed the other, both would
-seem good afterwards, though they differ.
+A replica missing from the spec misses every change, like an offline one, so the replicas in use must blame it. For
+example, someone takes one disk of a mirror on a trip and both disks are used separately. If neither blamed the other,
+both would look good afterwards although they differ.
 
-To make that possible, each root stores the keys under which all copies are blamed, in the order of their ids.
+Each root therefore stores the pending keys of all members, in the order of their UUIDs.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ SEPARATOR = b"\0"
 
 
 def packed(keys: Sequence[str]) -> bytes:
-    """The value that each root stores."""
+    """Encode the list of pending keys for a root."""
     return SEPARATOR.join(key.encode("utf-8", "surrogateescape") for key in keys)
 
 
 def unpacked(stored: object) -> list[str]:
-    """Empty if the value is missing, or of another form."""
+    """Decode the list of pending keys. A missing or malformed value decodes as empty."""
     if not isinstance(stored, (bytes, bytearray, memoryview)) or not stored:
         return []
     return [key.decode("utf-8", "surrogateescape") for key in bytes(stored).split(SEPARATOR)]
 
 
 def known_keys(children: Sequence[str], stored: Iterable[object]) -> tuple[str, ...]:
-    """The keys under which the copies blame the children of a spec. A child that the spec gives a new name keeps its
-    key: what it has missed stands under that, and would be forgotten.
+    """Return the pending keys to use for a spec's children.
 
-    `stored` are the lists on all roots that were read. If they name the children differently, one is on the disk of
-    another mirror, and the names of the spec count.
+    A child that the spec renames keeps its old key, because its blame is stored there and would otherwise be lost.
+    `stored` holds the lists of all roots read so far. If they name the children differently, one is from another
+    mirror's disk, and the spec's names are used.
     """
     found = {_named_as_in(everyone, children) for each in stored if (everyone := unpacked(each))}
     return found.pop() if len(found) == 1 else tuple(children)
@@ -53,10 +53,10 @@ def _named_as_in(everyone: Sequence[str], children: Sequence[str]) -> tuple[str,
 
 @frozen
 class Places:
-    """How the copies of a spec relate to the list on the roots. Empty if the spec names all of them in that order.
+    """The positions of a spec's replicas in the stored member list. Empty if the two match exactly.
 
-    `order` is the place in the list of each child of the spec, then of each copy that the spec leaves out. `others` are
-    the keys under which the copies that are left out are blamed.
+    `order` gives the position of each child of the spec, followed by those of the replicas missing from the spec.
+    `others` holds the pending keys of the missing replicas.
     """
 
     order: tuple[int, ...] = ()
@@ -64,12 +64,12 @@ class Places:
 
     @classmethod
     def of(cls, children: Sequence[str], stored: object) -> Places:
-        """Compare the keys of a spec's children with the list that a root has `stored`.
+        """Match the keys of a spec's children against the list `stored` on a root.
 
-        A child whose key is in the list has that place. For any other child there are two cases:
+        A child whose key is in the list has that position. Any other child is either:
 
-        - The copy at the same position in the list is not in the spec: the child is that copy, under a new name.
-        - Otherwise the child is new, and comes behind the list.
+        - a renamed replica, if the member at the same position is not in the spec; or
+        - a new replica, which is placed after the end of the list.
         """
         everyone = unpacked(stored)
         if not everyone:
@@ -90,17 +90,17 @@ class Places:
         return cls((*order, *left_out), tuple(everyone[place] for place in left_out))
 
     def seen(self, identity: Identity | None) -> Identity | None:
-        """An identity as a root stores it, changed to the order of the spec."""
+        """Convert an identity from stored order to spec order."""
         if identity is None or not self.order:
             return identity
         return Identity(identity.own, tuple(identity.at(place) for place in self.order))
 
     def stored(self, identity: Identity) -> Identity:
-        """An identity in the order of the spec, changed to the order in which roots store it."""
+        """Convert an identity from spec order to stored order."""
         return Identity(identity.own, tuple(self.sorted(identity.everyone)))
 
     def sorted(self, each: Sequence[T]) -> Sequence[T]:
-        """Values of all copies, changed from the order of the spec to the stored one."""
+        """Reorder per-replica values from spec order to stored order."""
         if not self.order:
             return each
         return [each[number] for number in sorted(range(len(each)), key=lambda number: self.order[number])]

@@ -1,26 +1,27 @@
-"""Milestones: a number on each copy's root that grows as things change. A copy with too low a number is an older state
-of itself: its disk was restored from a backup, rolled back to a snapshot, or replaced by an old clone. Nothing else
-shows that, as the ids and marks of such a copy are in order.
+"""Generation numbers (milestones), which detect replicas that have been rolled back.
 
-While an afr changes something, each child passes a milestone now and then, and one more when the program ends. All pass
-one when a copy takes part again that was away, see `came_up`:
+A disk that was restored from a backup, reverted to a snapshot or replaced by an old clone has valid UUIDs and a
+consistent changelog. Only its generation number, a counter on its root, shows that it is old.
 
-1. The number on the child's own root goes up by one. Beside it stands the time (see `older_disks`). Both are synced.
-2. The other children note the new number on their roots.
+Each replica advances its generation periodically while there are changes, once more when the client exits, and when an
+offline replica returns (see `came_up`):
 
-The key is `trusted.afr.<name of the afr>.<place of the child>.volgraph-milestone`. The place is that in the list of all
-copies (see `left_out`). When a copy is forgotten, those behind it move up by one place, and so do their milestones.
+1. The number on the replica's own root is incremented and the time of use is stored with it. Both are synced.
+2. The other replicas record the new number on their roots.
 
-So a child that says 41 where another child has noted 57 has gone back in time. The number of a child stays as it is
-while all others are away: none could note it, and a restored disk would catch up. One that catches up beside a third
-copy is found out all the same (see `passed_without`).
+The key is `trusted.afr.<afr>.<position>.volgraph-milestone`, where the position is the replica's index in the stored
+member list. When a replica is removed, later ones move up one position and keep their numbers.
 
-A milestone is passed after the changes that it stands for. If it came first, a backup made in between would have the
-number without the changes, and would not be found out.
+A replica that reports 41 where another has recorded 57 has been rolled back. A replica's number does not advance while
+all others are offline, because nobody could record it and a restored disk would catch up. One that catches up alongside
+a third replica is detected by its solo runs (`passed_without`).
 
-No clock and no lock is needed: each noted number was true, and numbers only grow. Some clients change things and pass
-no milestone: older ones, those of GlusterFS, and programs that are killed. The next client to change something passes
-one for them. Bricks of GlusterFS have no milestones.
+The generation advances after the changes it covers. Otherwise a backup taken in between would have the new number
+without the changes, and would go undetected.
+
+No clock or lock is needed, because every recorded number was true and numbers only grow. Some clients write without
+advancing the generation: older releases, GlusterFS clients and killed processes. The next client that writes advances
+it for them. GlusterFS bricks have no generation numbers.
 """
 
 from __future__ import annotations
@@ -45,45 +46,45 @@ from .older_disks import time_of_use
 NUMBER = struct.Struct(">Q")
 ONE_MORE = NUMBER.pack(1)
 FIRST_SECONDS = 2.0
-"""The least time from a change to the next milestone. A shorter program passes only one, at its end."""
+"""The minimum delay from a change to the next generation. A shorter-lived client advances only once, at exit."""
 BACK_SECONDS = 1.0
-"""The time from the return of a copy to a milestone. Others may return at the same time."""
+"""The delay from a replica's return to the next generation, since others may be returning too."""
 PAUSE_SECONDS = 600.0
-"""The least time between two milestones that changes ask for."""
+"""The minimum interval between two generations triggered by changes."""
 
 
 def _number(value: object) -> int:
-    """0 if there is no value, or one that is no number."""
+    """Decode a generation number. A missing or malformed value decodes as 0."""
     readable = isinstance(value, (bytes, bytearray, memoryview)) and len(value) == NUMBER.size
     return int.from_bytes(value, "big") if readable else 0  # type: ignore[arg-type]
 
 
 @frozen
 class Word:
-    """The last answer of one child."""
+    """The root state that one child last reported."""
 
     identity: Identity
     milestones: tuple[int, ...]
-    """By place: its own number, and those that it has noted of the others."""
+    """By replica: the child's own generation, and those it has recorded for the others."""
     moment: int
-    """When it answered (`Milestones.moment`)."""
+    """When it replied, as a value of `Milestones.moment`."""
     predecessors: tuple[bytes, ...]
     farewells: farewells.Farewells
     passed_without: passed_without.Runs
 
     def has_lost(self, child: int, witness: Word) -> bool:
-        """Has the witness noted a milestone of this child that the child has not passed, or not beside the witness?"""
+        """Return whether the witness recorded a generation that this child has not reached, or reached without it."""
         noted = witness.milestones[child]
         is_too_high = noted > self.milestones[child]
         return is_too_high or passed_without.was_away(self.passed_without, witness.identity.own, noted)
 
     def went_on_without(self, disk: bytes) -> bool:
-        """Does this child know that the disk with this id was replaced or forgotten?"""
+        """Return whether this child knows that the disk with this UUID was replaced or removed."""
         return disk in self.predecessors or farewells.last_seen(self.farewells, disk) is not None
 
 
 class Known(Protocol):
-    """The part of `KnownChildren` that milestones use."""
+    """The interface of `KnownChildren` that `Milestones` uses."""
 
     @property
     def checking(self) -> bool: ...
@@ -95,38 +96,37 @@ class Known(Protocol):
 
 
 class Milestones:
-    """Lets the children of one afr pass milestones, and finds those that have gone back in time."""
+    """Advances the replicas' generation numbers and detects rolled-back replicas."""
 
     def __init__(self, afr: ReplicaSet) -> None:
         self._afr = afr
         self.known: Known
         """Set by `KnownChildren`."""
         self.gone_back: set[int] = set()
-        """The children that are older states of themselves, according to their last answers."""
+        """The rolled-back replicas, according to their last replies."""
         self.moment = 0
-        """Counts the answers."""
+        """The sequence number of the last reply."""
         self._answers: dict[int, Word] = {}
-        """The last answer of each child. It stays when the child goes down, as what the child had noted was true."""
+        """Each child's last reply. It is kept when the child goes down, since what it recorded remains true."""
         self._former: dict[int, Word] = {}
-        """The last answer of the disk that a child had before its present one. What that had noted was true, too: a
-        server may have started without its disk."""
+        """The last reply of each child's previous disk. It still counts: a server may have started without its disk."""
         self.away: set[int] = set()
-        """The children that have gone, and not taken part again."""
+        """The children that went down and have not come back online."""
         self._due = False
-        """Something was changed since the last milestone."""
+        """Whether an advance is scheduled."""
         self._not_before = -math.inf
-        """When the pause after the last milestone is over."""
+        """When the minimum interval after the last advance ends."""
         self._closing = False
         self.know_a_copy = False
-        """A copy has told its own id, though it may be away now. So the first use of this mirror is over."""
+        """Whether any replica has reported its own UUID, even if it is now offline. If so, the first use is over."""
         self._with_milestones: dict[int, bool] = {}
-        """Whether each child can have milestones."""
+        """Whether each child supports generation numbers."""
 
-    # --- who has gone back -------------------------------------------------------------------------------------------
+    # --- rollback detection ------------------------------------------------------------------------------------------
 
     @property
     def asked(self) -> dict[str, int]:
-        """The keys that the xdata of a lookup of the root must hold, to get the milestones."""
+        """The xdata with which a root lookup requests generation numbers, tombstones and solo runs."""
         keys = self._afr.copies.keys
         return dict.fromkeys(keys.milestones, NUMBER.size) | {keys.farewells: farewells.BYTES_MAX} | self._runs_asked
 
@@ -137,18 +137,17 @@ class Milestones:
 
     @property
     def notes(self) -> dict[int, tuple[int, ...]]:
-        """By child, the milestones that it has passed and noted."""
+        """By child, its own generation and those it has recorded for the others."""
         return {child: word.milestones for child, word in self._answers.items()}
 
     def learn(self, child: int, identity: Identity | None, xdata: Xdata, asked: int) -> set[int]:
-        """Take over a child's answer to a question that was sent at the moment `asked`. Returns the children that must
-        be asked again.
+        """Record a child's reply to a probe sent at moment `asked`. Return the children to probe again.
 
-        If another child has noted a higher number, there are two cases:
+        If another replica has recorded a higher generation for the child:
 
-        - The note was known when the question was sent: the child has gone back in time.
-        - The note became known later: the child may have passed the milestone after it answered. It is asked again, and
-          judged by the new answer.
+        - If that was known when the probe was sent, the child has been rolled back.
+        - If it became known later, the child may have advanced after replying. It is probed again and judged by the new
+          reply.
         """
         self.moment += 1
         self._keep_former(child, identity)
@@ -174,7 +173,7 @@ class Milestones:
         return again
 
     def _keep_former(self, child: int, identity: Identity | None) -> None:
-        """Keep the last answer of a child's disk if another disk, or none, answers now. It counts until it is back."""
+        """Keep a disk's last reply if its child now has another disk or none. It counts until the disk returns."""
         own, last = None if identity is None else identity.own, self._answers.get(child)
         if child in self._former and self._former[child].identity.own == own:
             del self._former[child]
@@ -182,23 +181,25 @@ class Milestones:
             self._former[child] = last
 
     def _is_listed(self, child: int, word: Word) -> bool:
-        """Does another copy list the disk that gave this answer? One of another mirror must not push it out."""
+        """Return whether another replica lists the disk that sent this reply. A foreign disk must not displace it."""
         others = [each for other, each in self._answers.items() if other != child]
         return any(each.identity.at(child) == word.identity.own for each in others)
 
     def give_up_former(self, child: int) -> Collection[int]:
-        """A person says that the former disk of a child is lost. Returns the children that must be asked again."""
+        """Discard a child's former disk, which the operator has declared lost. Return the children to probe again."""
         return sorted(self.gone_back) if self._former.pop(child, None) else ()
 
     def _better_words(self, child: int) -> list[tuple[int, Word]]:
-        """The answers that have noted a milestone which the child has lost, each with the copy that gave it."""
+        """Return the (replica, reply) pairs that record a generation which this child has lost."""
         words = (*self._answers.items(), *self._former.items()) if child in self._answers else ()
         return [(witness, word) for witness, word in words if self._knows_better(witness, word, child)]
 
     def _knows_better(self, witness: int, one: Word, child: int) -> bool:
-        """True if the witness has noted a milestone that the child has lost. A copy of another volume is no witness,
-        nor is one that the child has gone on without. But the child need not know the witness: its backup may be from
-        the time of the witness's predecessor."""
+        """Return whether the witness has recorded a generation that the child has lost.
+
+        A replica of another volume is not a valid witness, nor is one that the child knows was replaced or removed. But
+        the child need not know the witness, since its backup may date from the witness's predecessor.
+        """
         other = self._answers[child]
         if not other.has_lost(child, one) or one.identity.at(child) != other.identity.own:
             return False
@@ -208,11 +209,11 @@ class Milestones:
         return listed == one.identity.own or (listed != NO_ID and not other.went_on_without(one.identity.own))
 
     def witnesses(self, child: int) -> list[int]:
-        """The copies that have noted a milestone that this one has lost, also if they are away now."""
+        """Return the replicas, online or not, that recorded a generation which this one has lost."""
         return sorted({witness for witness, _ in self._better_words(child)})
 
     def is_given_up(self, child: int, others: Collection[int]) -> bool:
-        """Has one of the others gone on without this disk, and not the other way round?"""
+        """Return whether one of `others` has replaced or removed this disk, and not also the reverse."""
         word, words = self._answers.get(child), [self._answers[each] for each in others if each in self._answers]
         return word is not None and any(
             other.went_on_without(word.identity.own) and not word.went_on_without(other.identity.own) for other in words
@@ -222,16 +223,18 @@ class Milestones:
         return self._answers[child].milestones[child] if child in self._answers else 0
 
     def noted(self, child: int) -> int:
-        """The highest number that other copies have noted of this one."""
+        """Return the highest generation that other replicas have recorded for this one."""
         return max((word.milestones[child] for each, word in self._answers.items() if each != child), default=0)
 
     def present(self, child: int, keeps_id: bool) -> dict[int, bytes]:
-        """By copy, the values for the root of a child that is being accepted. Its own number must not be lower than any
-        that was noted of it. The numbers of the others are those on their own roots: the child may hold higher
-        notes about them, from before it was taken out.
+        """Return the generation numbers, by replica, to store on the root of a child that is being accepted.
 
-        A child that `keeps_id` gets no higher notes than it has. The others have passed their last milestones without
-        it, and with a note of these they would count as restored."""
+        Its own number must not be lower than any recorded for it. The others' numbers come from their own roots,
+        because the child may hold higher ones from before it was removed.
+
+        With `keeps_id`, the numbers it has recorded for the others are not raised. They passed their latest generations
+        without it, so they would appear rolled back if it recorded those.
+        """
         numbers = {other: word.milestones[other] for other, word in self._answers.items()}
         if keeps_id:
             notes = self.notes.get(child)
@@ -239,11 +242,14 @@ class Milestones:
         numbers[child] = max(word.milestones[child] for word in self._answers.values())
         return {other: NUMBER.pack(number) for other, number in numbers.items()}
 
-    # --- passing one -------------------------------------------------------------------------------------------------
+    # --- advancing ---------------------------------------------------------------------------------------------------
 
     def changed(self) -> None:
-        """Something was changed: pass a milestone soon. The caller does not wait for it. After a quiet time there is
-        no pause: until the milestone, a backup from any day of that time would pass for the disk of today."""
+        """Schedule an advance after a change, without waiting for it.
+
+        After an idle period the advance is prompt, because until it happens a backup from any time in that period would
+        pass for the current disk.
+        """
         if self._due or not self.known.checking:
             return
         now = self._afr.seams.clock.monotonic()
@@ -252,7 +258,7 @@ class Milestones:
         self._pass_after(seconds)
 
     def close(self) -> None:
-        """The graph is about to stop. It waits for the last milestone."""
+        """Start any pending advance now. The graph waits for it before it stops."""
         self._closing = True
         if self._due:
             self._afr.tasks.start(self._pass())
@@ -266,24 +272,24 @@ class Milestones:
 
     async def _pass_later(self, seconds: float) -> None:
         await self._afr.seams.clock.sleep(seconds)
-        with suppress(OSError):  # ENOTCONN: a program on asyncio has cancelled all its tasks
+        with suppress(OSError):  # ENOTCONN: an asyncio application has cancelled all its tasks
             await self._afr.tasks.start(self._pass())
-        for child in sorted(self._afr.copies.up):  # an old disk may have been put in while the program runs
+        for child in sorted(self._afr.copies.up):  # an old disk may have been swapped in while this client runs
             self.known.ask(child)
 
     def came_up(self) -> None:
-        """A copy takes part. If one was away until now, pass a milestone soon. Whoever upgrades a server makes a
-        snapshot first, and may roll back minutes later: without a milestone in between, the snapshot would pass for the
-        disk of today.
+        """Schedule an advance if an offline replica has returned and another one is online to record it.
 
-        Not before there is another copy to note it."""
+        An operator who upgrades a server takes a snapshot first and may roll back minutes later. Without an advance in
+        between, the snapshot would pass for the current disk.
+        """
         up = self._afr.copies.up
         if len(up) > 1 and self.away & up and self.known.checking:
             self.away -= up
             self._pass_after(BACK_SECONDS)
 
     async def _pass(self) -> None:
-        """Pass one milestone. If the program is killed on the way, every note that was written is true."""
+        """Advance the generation once. Every recorded number remains true if the process is killed partway."""
         self._due = False
         afr, passed = self._afr, dict[int, int]()
         await self.known.read_lists()
@@ -293,21 +299,24 @@ class Milestones:
         is_alone = len(afr.copies.up) == 1 and len(self.known.members(min(afr.copies.up))) > 1
         step = NUMBER.pack(0) if is_alone else ONE_MORE
         for child, number in [(child, afr.tasks.start(self._next(child, step, up))) for child in children]:
-            with suppress(OSError):  # the number may not be on its disk: the others must not note it
+            with suppress(OSError):  # the number may not be durable, so the others must not record it
                 passed[child] = await number
         for noted in [afr.tasks.start(self._note(child, passed)) for child in children]:
             with suppress(OSError):
                 await noted
 
     async def _takes_milestones(self, child: int) -> bool:
-        """False for a brick of GlusterFS: it would list its root for ever as an object to be healed."""
+        """Return False for a GlusterFS brick, which would list its root as needing a heal forever."""
         if child not in self._with_milestones:
             self._with_milestones[child] = await keeps_record(self._afr.children[child], Call(pid=INTERNAL_PID))
         return self._with_milestones[child]
 
     async def _next(self, child: int, step: bytes, up: Collection[int]) -> int:
-        """Raise a child's own number. Returns the number once it is on the disk. No copy notes it but those that are
-        `up`. ESTALE: its disk was restored below this program, and must not catch up."""
+        """Add `step` to a child's own generation, and return the number once it is durable.
+
+        Only the replicas in `up` will record it. Raise ESTALE if the disk was restored underneath this client, since it
+        must not catch up.
+        """
         node, key, call = self._afr.children[child], self.known.milestones_on(child)[child], Call(pid=INTERNAL_PID)
         keys, before, away = self._afr.copies.keys, self.own_number(child), self._ids_away(child, up)
         root = (await node.lookup(call.with_xdata({key: NUMBER.size, **self._runs_asked}), ROOT_LOC)).xdata or {}
@@ -318,20 +327,22 @@ class Milestones:
         if child not in self._afr.copies.unfilled:
             await node.setxattr(call, ROOT_LOC, {keys.used: await time_of_use(self._afr, child)})
         await synced(node)
-        if away and step == ONE_MORE:  # only now: a loss of power must not leave the run without its last number
+        if away and step == ONE_MORE:  # after the sync, so that a power loss cannot leave a run without its number
             runs = passed_without.with_one_more(passed_without.read(root.get(keys.passed_without)), away, number)
             with suppress(OSError):
                 await node.setxattr(call, ROOT_LOC, {keys.passed_without: runs})
         return number
 
     def _ids_away(self, child: int, up: Collection[int]) -> list[bytes]:
-        """Those on the child's list that belong to no copy that is up."""
+        """Return the UUIDs in the child's member list whose replicas are not in `up`."""
         word = self._answers.get(child)
         return [word.identity.at(copy) for copy in self.known.members(child) if copy not in up] if word else []
 
     async def _note(self, witness: int, passed: Mapping[int, int]) -> None:
-        """Note on a child's root which milestones the others have passed. If a higher number stood there, another
-        client was faster, and the higher one is put back."""
+        """Record the other replicas' new generations on a child's root.
+
+        If a higher number was already stored, another client was faster and its number is written back.
+        """
         node, keys = self._afr.children[witness], self.known.milestones_on(witness)
         news = {keys[child]: number for child, number in passed.items() if child != witness}
         while news:

@@ -1,11 +1,11 @@
-"""Copies that one program knows from its spec, and another one does not, as its spec is older or newer.
+"""Guards against clients whose specs list different replicas.
 
-Every program tells each server which copies it knows. There are two cases:
+Every client registers the replicas it knows with each server. This protects two operations:
 
-- A new copy has never belonged to the mirror. What a program changes that does not know it would not be on record as
-  missed there, and the new copy would serve old files. So it is accepted only once all programs have said to know it.
-- A copy that an old spec leaves out looks as if it were lost. If it was forgotten, though programs use it, it would be
-  kept out, with their latest changes. So that is refused as long as another program knows it.
+- Adding a replica. Changes by a client that does not know the new replica would not be recorded as missed there, so it
+  would serve stale files. It is accepted only once all clients have registered it.
+- Removing a replica. One that an old spec omits looks lost. If it were removed while other clients use it, it would be
+  rejected along with their latest changes. Removal is refused while another client knows it.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ log = logging.getLogger("volgraph.afr")
 
 
 def questions(afr: ReplicaSet, child: int, identity: Identity | None) -> Iterator[str]:
-    """What to ask a child with this identity, to tell its server which copies this program knows."""
+    """Yield the getxattr keys that register this client's replicas with the server of a child."""
     if identity is not None and any(node.remote for node in children_first(afr.children[child])):
         for copy in range(len(afr.children)):
             if identity.at(copy) == NO_ID:
-                yield _question(afr, copy)  # alone, as older servers know no other question
+                yield _question(afr, copy)  # on its own, the only form that older servers understand
         yield NOT_KNOWING_KEY + " ".join(afr.copies.keys.pending[: len(afr.children)])
 
 
 async def require_known_to_all(afr: ReplicaSet, others: Collection[int], new: int) -> None:
-    """EBUSY: another program uses a copy, and has not said that it knows the `new` one."""
+    """Raise EBUSY if another client uses one of `others` and has not registered the `new` replica."""
     for number in sorted(others):
         node, name = afr.children[number], afr.copies.name_of(new)
         count = await _number(afr, node, _question(afr, new))
         if count is None:  # an older server
             count = await _number(afr, node, CLIENTS_KEY)
-        if count:  # None: a local disk has one program at a time, and the others go through it
+        if count:  # None for a local disk, which has one owner process that all others go through
             programs = "another program uses" if count == 1 else f"{count} other programs use"
             raise fail(
                 errno.EBUSY,
@@ -50,7 +50,7 @@ async def require_known_to_all(afr: ReplicaSet, others: Collection[int], new: in
 
 
 def warn_of_first_release(afr: ReplicaSet, others: Collection[int]) -> None:
-    """Before a copy is added or replaced: such servers do not know the specs of their clients."""
+    """Before adding or replacing a replica, warn about first-release servers, which do not track client specs."""
     unseen = "it cannot tell whether a program has the old spec. End all such, then: heal --verify"
     for node in (afr.children[number] for number in sorted(others)):
         if any(FIRST_RELEASE in getattr(each, "health", "") for each in children_first(node)):
@@ -58,7 +58,7 @@ def warn_of_first_release(afr: ReplicaSet, others: Collection[int]) -> None:
 
 
 async def require_known_to_none(afr: ReplicaSet, others: Collection[int], copy: int) -> None:
-    """EBUSY: the spec leaves a copy out, and another program has it in its own."""
+    """Raise EBUSY if another client has a replica in its spec that this spec omits."""
     for number in sorted(others):
         name = afr.copies.name_of(copy)
         if await others_that_know(afr, number, copy):
@@ -70,7 +70,7 @@ async def require_known_to_none(afr: ReplicaSet, others: Collection[int], copy: 
 
 
 async def others_that_know(afr: ReplicaSet, child: int, copy: int) -> int:
-    """How many other programs use a child, and have the copy in their specs."""
+    """Return how many other clients use the child and have the replica in their specs."""
     return await _number(afr, afr.children[child], KNOWING_KEY + afr.copies.keys.pending[copy]) or 0
 
 
@@ -79,7 +79,7 @@ def _question(afr: ReplicaSet, copy: int) -> str:
 
 
 async def _number(afr: ReplicaSet, node: Translator, key: str) -> int | None:
-    """None: no server answers this."""
+    """Read a count from a server. Return None if no server answers this key."""
     try:
         told = bytes((await node.getxattr(afr.copies.own_call(), ROOT_LOC, key)).values.get(key, b""))
     except OSError:

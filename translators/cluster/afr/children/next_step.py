@@ -1,4 +1,4 @@
-"""What a person does about a child that is kept out. No advice may lead to giving up the copy that has the files."""
+"""Operator hints for rejected replicas. No hint may lead to abandoning the replica that has the files."""
 
 from __future__ import annotations
 
@@ -7,11 +7,14 @@ from volgraph.graph import Translator, children_first
 from .identities import ANOTHER_MIRROR, FORGOTTEN, MISPLACED, REPLACED, SAME_COPY, SAME_DISK, STRANGERS, TWIN, UNKNOWN
 
 BUG = "there is a bug: "
-"""In the reason why a child is kept out, this stands before the words about a bug in a translator."""
+"""In a rejection reason, the prefix of the description of a translator bug."""
 
 
 def swap(child: Translator, why: str) -> str:
-    """ "" unless the child has the disk of another one. The directories of servers stand in the specs of these."""
+    """Return a hint to swap two disks if the child has another child's disk, else "".
+
+    A remote brick's directory is set in its server's spec.
+    """
     if not why.startswith(MISPLACED):
         return ""
     both = f"{child.name} and {why.removeprefix(MISPLACED)}"
@@ -21,8 +24,10 @@ def swap(child: Translator, why: str) -> str:
 
 
 def next_step(child: Translator, why: str, can_be_filled: bool = True) -> str:
-    """`why`: the reason, as `identities.admit` gives it. Like the reason, this contains no comma. `can_be_filled`:
-    another copy takes part."""
+    """Return the next step for the rejection reason `why`, as given by `admit`.
+
+    Like the reason, the result contains no comma. `can_be_filled` means that another replica is online.
+    """
     name = child.name
     if BUG in why:
         return "correct that code and start the program again; the disk needs nothing"
@@ -44,6 +49,6 @@ def next_step(child: Translator, why: str, can_be_filled: bool = True) -> str:
         return f"if both lead to one disk: correct the spec; if it is a clone: heal --accept {name}"
     if why == UNKNOWN and not can_be_filled:
         return "mount its disk or bring another copy back"
-    if why == UNKNOWN:  # most often the disk is only not mounted
+    if why == UNKNOWN:  # usually the disk is just not mounted
         return f"mount its disk; only if it was replaced: heal --accept {name}"
     return swap(child, why) or f"if it is to be filled: heal --accept {name}"

@@ -1,4 +1,4 @@
-"""The blame on an old disk that is only a part of a copy, such as one disk of a cluster/unify."""
+"""Clearing of stale blame on an old disk that is only part of a replica, such as one disk of a cluster/unify."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from ..reads.listing import entries_if_present
 
 
 async def take_back_blame(copies: Copies, disk: Translator) -> None:
-    """Afterwards no file on this disk blames any copy."""
+    """Clear the pending counters of every file on this disk."""
     keys, call, directories = copies.keys, copies.own_call(), [ROOT_GFID]
     while directories:
-        await anyio.lowlevel.checkpoint()  # else other tasks would not run while a brick answers at once
+        await anyio.lowlevel.checkpoint()  # yield to other tasks even if the brick replies immediately
         for entry in await entries_if_present(disk, call.with_xdata(dict(keys.asked)), directories.pop()):
             if entry.iatt is not None and entry.iatt.is_dir:
                 directories.append(entry.iatt.gfid)

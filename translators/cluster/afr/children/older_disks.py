@@ -1,20 +1,20 @@
-"""A disk with an older state of the volume: it was restored from a backup, or put back after another one had its place,
-or after it was forgotten.
+"""Classification of the files on a disk that holds an earlier state of the volume.
 
-Most of its files are earlier states of the volume's files. A heal overwrites these, and keeps nothing beside. But a
-person may have edited some of them since, and nobody else has that work. So before the heal it is put on record of each
-file which of the two it is. It counts as an earlier state only if all of this holds:
+Such a disk was restored from a backup, or has returned after being replaced or removed. Most of its files are earlier
+versions of the volume's files, which a heal overwrites without saving a conflict copy. But some may have been edited
+since, and exist nowhere else. So before the heal, each file is journaled as one or the other. A file counts as an
+earlier version only if all of these hold:
 
-1. It was written before the disk last took part. While a copy takes part, the time stands on its root. A program may
-   give a file an old time, such as `cp -p`. Then the ctime tells (see `_touched`).
+1. It was written before the disk's time of last use, which is stored on its root. A tool such as `cp -p` can give a
+   file an old mtime, so the ctime is checked too (see `_touched`).
 2. It is not newer than the volume's file.
-3. It blames no other copy. If it does, this disk alone has taken a change, and the others have not got it.
+3. It blames no other replica. If it does, it has a change that only this disk received.
 
-Whatever else differs from the volume's file is kept beside it. That may be an old file, too, if a backup was made while
-the volume was in use: the time on the root is up to ten minutes behind.
+Any other file that differs from the volume's is saved as a conflict copy. That can include old files if the backup was
+taken while the volume was in use, because the time of last use lags by up to ten minutes.
 
-Most programs save a file anew, and rename it over the old one. So at many names such a disk has another object than the
-volume. The same rule holds for these.
+Most applications save a file by renaming a new one over it, so many names on such a disk refer to a different object
+than in the volume. The same rule applies to those.
 """
 
 from __future__ import annotations
@@ -39,34 +39,37 @@ from ..replica_set import ReplicaSet
 from .filling import Unfilled
 
 AT_ONCE = 500
-"""So many names are put on record in one message."""
+"""The number of entries journaled per message."""
 
 TIME = struct.Struct(">Q")
 
 
 async def time_of_use(afr: ReplicaSet, child: int) -> bytes:
-    """The value for the root of a copy that takes part now, by the clock of its disk. A disk of this host has ours."""
+    """Return the encoded current time by the replica's clock, for its root. A local disk uses our clock."""
     is_remote = any(node.remote for node in children_first(afr.children[child]))
     return TIME.pack(max(0, await afr.clocks.time_on(child) if is_remote else afr.seams.clock.time_ns()))
 
 
 @frozen
 class LastUse:
-    """When a copy last took part, by the clock of its disk."""
+    """When a replica was last in use, by its own clock."""
 
     time_ns: int = 0
-    """0: that is not known, as only an older version has used the disk."""
+    """0 if unknown, because only an older release has used the disk."""
     has_own_ctimes: bool = False
-    """The disk itself is back, or a clone of it. On one that was restored by copying, all ctimes are of that day."""
+    """Whether this is the original disk or a clone. A disk restored by copying has ctimes from the restore."""
     touched: Collection[Gfid] = ()
-    """On such a disk, the files that were changed after it was restored."""
+    """On a disk restored by copying, the files that were changed after the restore."""
 
     def is_later_than_last_change(self, file: Iatt) -> bool:
-        """Has nobody changed this file since? If the time of use is not known, the answer is a guess: a restore sets
-        the mtime after the last write, and so the ctime is later. After an edit it is not."""
+        """Return whether the file is unchanged since the last use.
+
+        If that time is unknown, this is a heuristic: a restore sets an old mtime and so leaves a later ctime, whereas
+        an edit does not.
+        """
         if not self.time_ns:
             return file.ctime_ns > file.mtime_ns + CLOCKS_DIFFER_NS
-        # The last marks of a session are taken back just after the time was noted.
+        # A client clears its last counters just after it stores the time of use.
         is_touched = file.gfid in self.touched
         if self.has_own_ctimes:
             is_touched = file.ctime_ns > self.time_ns + CLOCKS_DIFFER_NS
@@ -88,20 +91,21 @@ async def last_use(afr: ReplicaSet, child: int) -> LastUse:
 
 
 async def _touched(afr: ReplicaSet, child: int, used_ns: int) -> Collection[Gfid]:
-    """The files of a copied disk that were changed in place since, such as by `cp -p` of another version.
+    """Return the files of a copied disk that were changed in place after the restore, for example by `cp -p`.
 
-    Whatever copies a tree, such as `cp -a`, rsync or tar, gives each directory its attributes after all that is in it.
-    A file is in two: in its own, and in that of its handle. So a file with a later ctime than both was changed
-    afterwards. If a directory has been modified since `used_ns`, its ctime may be later than the restore. Then the end
-    of the whole restore counts as well.
+    Tools that copy a tree (`cp -a`, rsync, tar) set a directory's attributes after its contents. A file is in two
+    directories, its parent and that of its handle, so a ctime later than both means it was changed afterwards. A
+    directory modified since `used_ns` may have a ctime later than the restore; for its files, the end of the whole
+    restore is used as well.
 
-    None if these are most files of the disk, and many: then something else has touched all, such as `chmod -R`.
+    Return nothing if the files found are both numerous and the majority, since something like `chmod -R` has then
+    touched them all.
     """
     node, call = afr.children[child], afr.copies.own_call()
     directories, files, restored_ns = [await _root_as_restored(afr, child)], 0, 0
     later, in_modified = list[Iatt](), list[Iatt]()
     while directories:
-        await anyio.lowlevel.checkpoint()  # else other tasks would not run while a brick answers at once
+        await anyio.lowlevel.checkpoint()  # yield to other tasks even if the brick replies immediately
         directory = directories.pop()
         if not (is_modified := directory.mtime_ns > used_ns):
             restored_ns = max(restored_ns, directory.ctime_ns)
@@ -118,7 +122,7 @@ async def _touched(afr: ReplicaSet, child: int, used_ns: int) -> Collection[Gfid
         earlier_ns = iatt.ctime_ns - CLOCKS_DIFFER_NS
         if earlier_ns > restored_ns and earlier_ns > await _handle_time(afr, child, iatt):
             found.add(iatt.gfid)
-        else:  # a restore goes from one file to the next without a pause
+        else:  # a restore copies one file after another without a pause
             restored_ns = max(restored_ns, iatt.ctime_ns)
     return () if len(found) > max(MANY, files // 2) else found
 
@@ -132,7 +136,7 @@ async def _handle_time(afr: ReplicaSet, child: int, file: Iatt) -> int:
 
 
 async def _root_as_restored(afr: ReplicaSet, child: int) -> Iatt:
-    """The attributes of the root, with the ctime from before it was marked as that of a restored disk."""
+    """Return the root's attributes, with its ctime from before it was marked as rolled back."""
     key = afr.copies.keys.filling
     root = await afr.children[child].lookup(afr.copies.own_call().with_xdata({key: 1}), ROOT_LOC)
     mark = Unfilled.read((root.xdata or {}).get(key))
@@ -141,50 +145,60 @@ async def _root_as_restored(afr: ReplicaSet, child: int) -> Iatt:
 
 @define(eq=False)
 class OlderDisk:
-    """Tells the witnesses what a child holds that has an older state."""
+    """Journals, on the other replicas (`witnesses`), what a child with an earlier state holds."""
 
     afr: ReplicaSet
     child: int
     witnesses: Collection[int]
     last_use: LastUse
     _own_changes: dict[Gfid, Sequence[Missed]] = field(init=False, factory=dict)
-    """By directory in which this disk alone has taken changes: what it has on record of them."""
+    """This disk's journal for each directory in which it has changes that the witnesses missed."""
 
     def _is_earlier(self, old: Iatt, now: Iatt) -> bool:
         is_newer = old.mtime_ns > now.mtime_ns + CLOCKS_DIFFER_NS
         return not is_newer and self.last_use.is_later_than_last_change(old)
 
     def _is_same_write(self, old: Iatt, now: Iatt) -> bool:
-        """Not said of a file of the last minute: two writes are more likely then than damage."""
+        """Return whether two copies have the mtime of the same write.
+
+        False for a file modified in the last minute, where two separate writes are more likely than corruption.
+        """
         is_recent = self.afr.seams.clock.time_ns() - now.mtime_ns < 60 * 10**9
         return abs(old.mtime_ns - now.mtime_ns) <= ALIKE_NS and not is_recent
 
     async def state_of(self, old: Iatt, record: Record) -> Stood:
-        """What is to be put on record of a file, before the witnesses blame this copy for it: the earlier state that it
-        is, or `NOTHING`, if a person may have written it. `record`: the marks that it bears.
+        """Return the pre-image to journal for a file before the witnesses blame this replica for it.
 
-        What is on record already is about a time before the disk was put in, perhaps about another disk in its place.
-        It is deleted: "the volume has written this copy" would have a heal overwrite what this disk alone has."""
+        That is the file's own state if it is an earlier version, or `NOTHING` if it may have been edited out of band.
+        `record` is its changelog.
+
+        Existing journal entries predate this disk's return and may describe another disk in its position. They are
+        deleted, because an entry saying that the volume wrote this copy would let a heal overwrite data that only this
+        disk has.
+        """
         call, keys = self.afr.copies.own_call(), self.afr.copies.keys
         try:
             asking = call.with_xdata(keys.asked)
             found = await self.afr.children[min(self.witnesses)].lookup(asking, Loc(old.gfid))
         except OSError as error:
             if error.errno in ABSENT:
-                return Stood.of(old)  # the volume has removed it: it comes back, and nothing is overwritten
+                return Stood.of(old)  # removed from the volume: it is restored, and nothing is overwritten
             raise
         if any(Record.read(keys, found.xdata).pending[self.child]):
             await forget(self.afr, call, old.gfid, [self.child], self.witnesses)
         if any(record.pending[other][Kind.DATA] for other in self.witnesses):
             return NOTHING
         if self._is_same_write(old, found.iatt):
-            return NOTHING  # if the bytes differ, a disk has damaged them: perhaps the other one
+            return NOTHING  # if the data differs, one disk has corrupted it, possibly the other one
         return Stood.of(old) if self._is_earlier(old, found.iatt) else NOTHING
 
     async def is_ahead(self, old: Iatt, record: Record) -> bool:
-        """Has this disk taken the last change of a file, and none of the witnesses any since? That is so if a person
-        has accepted an empty mount point, as the disk was only not mounted. It blames the witnesses, and they still
-        hold what stood there then. So its version is the newer one, and the witnesses get it."""
+        """Return whether this disk has the latest change of a file and no witness has changed it since.
+
+        This happens when the operator accepted an empty mount point while the disk was merely unmounted. The disk
+        blames the witnesses, and they still match its journaled pre-images. Its version is then the newer one and is
+        healed to them.
+        """
         if not all(record.pending[other][Kind.DATA] for other in self.witnesses):
             return False
         call, keys = self.afr.copies.own_call(), self.afr.copies.keys
@@ -207,13 +221,13 @@ class OlderDisk:
         return True
 
     async def know_directory(self, gfid: Gfid, record: Record) -> None:
-        """`record`: the marks that the directory bears. They are about to be deleted, with what is on record there."""
+        """Save a directory's journal if its changelog, `record`, blames a witness. Both are about to be deleted."""
         if any(record.pending[other][Kind.ENTRY] for other in self.witnesses):
             call, node = self.afr.copies.own_call(), self.afr.children[self.child]
             self._own_changes[gfid] = await read_record(node, call, gfid)
 
     async def tell_replaced_files(self, directory: Gfid) -> None:
-        """Put on record which files of a directory the volume has replaced since."""
+        """Journal the files in a directory that the volume has since replaced."""
         if directory in self._own_changes:
             await self._tell_own_files(directory)
             return
@@ -231,8 +245,10 @@ class OlderDisk:
                 await self.afr.children[witness].xattrop(telling, Loc(directory), XattropKind.ADD_ARRAY, owed)
 
     async def _tell_own_files(self, directory: Gfid) -> None:
-        """The other way round, for files that this disk alone has replaced: each witness that still has the one of
-        before gets the new one (see `is_ahead`)."""
+        """Journal the files that only this disk has replaced (see `is_ahead`).
+
+        Each witness that still has the previous file is blamed, so that it receives the new one.
+        """
         own, node = await self._files(self.child, directory), self.afr.children[self.child]
         for witness in sorted(self.witnesses):
             there, tag = await self._files(witness, directory), copy_tag(self.afr.copies.keys.pending[witness])

@@ -1,8 +1,8 @@
-"""The disks that had a place in this mirror before, and were replaced: each root bears their ids.
+"""The UUIDs of replaced disks, stored on every brick root.
 
-Two disks are known to belong together by the ids of the copies of their time (see `identities`). Once every copy of a
-mirror has been replaced, its first disks share no id with those of today. One that is put in again would look like the
-disk of another mirror, and its old files might be taken for the right ones.
+Two disks are known to belong together by the member lists of their time. Once every replica of a mirror has been
+replaced, the original disks share no UUID with the current ones. Without this list, an original disk that reappears
+would look like that of another mirror, and its old files might be taken for the right ones.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from collections.abc import Collection, Iterable, Mapping
 from .identities import ID_BYTES, NO_ID, REPLACED, Identities
 
 KEPT_MAX = 32
-"""So many ids are kept, the latest ones: an extended attribute has little room."""
+"""The maximum number of UUIDs, limited by xattr space. The oldest are dropped first."""
 
 Predecessors = Mapping[int, tuple[bytes, ...]]
-"""By child, the ids of the disks that were replaced, the latest last."""
+"""By child, the UUIDs of replaced disks, newest last."""
 
 
 def read(value: object) -> tuple[bytes, ...]:
-    """Empty if the value is missing, or of another form."""
+    """Decode the list. A missing or malformed value decodes as empty."""
     if not isinstance(value, (bytes, bytearray, memoryview)) or len(value) % ID_BYTES:
         return ()
     ids = [bytes(value[at : at + ID_BYTES]) for at in range(0, len(value), ID_BYTES)]
@@ -27,8 +27,10 @@ def read(value: object) -> tuple[bytes, ...]:
 
 
 def packed(known: Iterable[tuple[bytes, ...]], replaced: bytes, here: Collection[bytes]) -> bytes:
-    """The value for each root when one more disk is `replaced`: its id, or `NO_ID`. `known` are the lists of the copies
-    that stay; `here` are the ids of today."""
+    """Encode the list for each root after adding `replaced`, which may be `NO_ID`.
+
+    `known` are the lists of the remaining replicas. `here` are the current UUIDs, which are left out.
+    """
     ids = dict.fromkeys(each for ids in (*known, (replaced,)) for each in ids if each != NO_ID and each not in here)
     return b"".join(tuple(ids)[-KEPT_MAX:]) or NO_ID
 
@@ -36,9 +38,11 @@ def packed(known: Iterable[tuple[bytes, ...]], replaced: bytes, here: Collection
 def replaced_before(
     identities: Identities, predecessors: Predecessors, earlier: Mapping[bytes, tuple[bytes, ...]] | None = None
 ) -> dict[int, str]:
-    """The children that another copy remembers as replaced, each with the reason. `earlier`: by their ids, what copies
-    have told that may be away now. If two disks say this of each other, the mirror went on with each of them alone, and
-    only a person can decide."""
+    """Return the children that another replica lists as replaced, each with the reason.
+
+    `earlier` holds, by UUID, the lists of replicas that may now be offline. Two disks that list each other are not
+    returned: the mirror continued on each separately, and only the operator can decide.
+    """
     own = {child: identity.own for child, identity in identities.items() if identity is not None}
     told = {**(earlier or {}), **{own[child]: predecessors.get(child, ()) for child in own}}
     return {

@@ -1,11 +1,11 @@
-"""A copy that was forgotten, and that a person accepts again.
+"""Reconciliation of a removed replica that the operator accepts again.
 
-It may have taken changes that no other copy has seen, and the others have gone on without it. So no record tells any
-more which version is the newer one.
+It may have changes that no other replica saw, and the others have continued without it, so no changelog shows which
+version is newer.
 
-Its own marks still tell what the others had missed before it was forgotten. If such an object differs now, every copy
-blames every other one: that is a conflict, which a person decides. Where its marks blame no copy, it has nothing of its
-own, and is filled like any other.
+Its own counters still show what the others had missed before its removal. If such an object now differs, all replicas
+are made to blame each other, and the operator resolves the split-brain. Where its counters blame nobody, it has no
+unique changes and is resynced like any other replica.
 """
 
 from __future__ import annotations
@@ -27,8 +27,10 @@ from ..verdict import Copy, contents_of
 
 
 async def leave_to_a_person(afr: ReplicaSet, child: int, others: Collection[int]) -> None:
-    """Mark all that the child may know better than the others, before it takes part. Its own marks stay, so if the
-    program is killed on the way, the next one finds the same objects again."""
+    """Flag every object of which the child may have a newer version, before it is admitted.
+
+    Its own counters are kept, so a rerun after a crash finds the same objects.
+    """
     node, directories, seen = afr.children[child], [ROOT_GFID], {ROOT_GFID}
     await _leave_open(afr, child, others, ROOT_GFID)
     while directories:
@@ -36,7 +38,7 @@ async def leave_to_a_person(afr: ReplicaSet, child: int, others: Collection[int]
             if iatt.gfid in seen:
                 continue
             seen.add(iatt.gfid)
-            await anyio.lowlevel.checkpoint()  # lets other tasks run, even where all bricks answer at once
+            await anyio.lowlevel.checkpoint()  # yield to other tasks even if all bricks reply immediately
             await _leave_open(afr, child, others, iatt.gfid)
             if iatt.is_dir:
                 directories.append(iatt.gfid)
@@ -65,7 +67,7 @@ async def _leave_open(afr: ReplicaSet, child: int, others: Collection[int], gfid
 
 
 async def _copy(afr: ReplicaSet, child: int, gfid: Gfid) -> Copy | None:
-    """What one child has of an object, with its marks; None: it does not have it."""
+    """Return a child's copy of an object with its changelog, or None if it has none."""
     keys = afr.copies.keys
     try:
         found = await afr.children[child].lookup(afr.copies.own_call().with_xdata(keys.asked), Loc(gfid))
@@ -77,7 +79,7 @@ async def _copy(afr: ReplicaSet, child: int, gfid: Gfid) -> Copy | None:
 
 
 async def _differ(afr: ReplicaSet, kind: Kind, iatts: Mapping[int, Iatt]) -> bool:
-    """Do the copies differ in their bytes, or in owner or mode?"""
+    """Return whether the copies differ in data, or for metadata in owner or mode."""
     if kind is Kind.DATA:
         return not (await compare_bytes(afr, afr.copies.own_call(), iatts)).alike
     (one, first), *rest = iatts.items()
@@ -85,8 +87,11 @@ async def _differ(afr: ReplicaSet, kind: Kind, iatts: Mapping[int, Iatt]) -> boo
 
 
 async def _leave_names_open(afr: ReplicaSet, child: int, copies: Collection[int], gfid: Gfid) -> None:
-    """Let a heal join the names of a directory. What the child has on record of them is deleted: it would remove, or
-    replace, what the others have used since."""
+    """Make the replicas blame each other for a directory, so that a heal merges its entries.
+
+    The child's journal for the directory is deleted, since it would remove or replace entries that the others have used
+    since.
+    """
     call, members = afr.copies.own_call(), sorted(copies)
     for each in members:
         blamed: Sequence[int] = [other for other in members if other != each]

@@ -1,11 +1,11 @@
-"""Two disks that were the same copy of a mirror, one after the other, and are both here.
+"""Duplicate slots: two disks that were successively the same replica and are now both present.
 
-A disk that was replaced years ago may be put in again, at its own place or at that of a copy that has died. Its ids are
-in order, and it fits the copies that were there in its time. If it took part beside its successor, or in place of it,
-its old files would go over the new ones.
+A disk replaced years ago may be reinserted, at its own position or at that of a dead replica. Its UUIDs are valid and
+match the replicas of its time. If it were admitted alongside or instead of its successor, its old files would overwrite
+the new ones.
 
-The successor is told by the copies that know one of the two and not the other. If there is none, by the milestones that
-both have noted of a copy that both have known: the later one has noted more. If that says nothing, neither takes part.
+The successor is identified by the replicas that list only one of the two. Failing that, it is the disk that recorded
+higher generations for the replicas that both knew. If that is inconclusive too, neither is admitted.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from itertools import permutations
 from .identities import NO_ID, REPLACED, SAME_COPY, Identities, Identity
 
 Notes = Mapping[int, tuple[int, ...]]
-"""By child, the milestones that it has noted of each copy."""
+"""By child, the generation it has recorded for each replica."""
 
 
 def replaced(identities: Identities, notes: Notes) -> dict[int, str]:
-    """The children of which another disk here is the successor, or may be, each with the reason."""
+    """Return the children whose successor is, or may be, also present, each with the reason."""
     known = {child: identity for child, identity in identities.items() if identity is not None}
     found = dict[int, str]()
     for child, rival in permutations(known, 2):
@@ -34,18 +34,18 @@ def replaced(identities: Identities, notes: Notes) -> dict[int, str]:
 
 
 def _were_one_copy(one: Identity, other: Identity) -> bool:
-    """Two disks at the same place in the lists of one mirror."""
+    """Return whether two different disks hold the same position in the lists of one mirror."""
     place = _place(one)
     return place >= 0 and place == _place(other) and one.own != other.own and any(_in_both(one, other))
 
 
 def _place(identity: Identity) -> int:
-    """Which copy a disk is, by its own list; -1: none."""
+    """Return a disk's position in its own list, or -1."""
     return identity.everyone.index(identity.own) if identity.own in identity.everyone else -1
 
 
 def _in_both(one: Identity, other: Identity) -> list[bool]:
-    """For each place, do both lists have the same copy there?"""
+    """Return, for each position, whether both lists have the same replica there."""
     return [mine == its != NO_ID for mine, its in zip(one.everyone, other.everyone, strict=False)]
 
 

@@ -1,4 +1,4 @@
-"""Two children that reach one brick, as after a typing error in a port. They would count as two copies of one disk."""
+"""Detection of two children that reach one brick, as after a mistyped port. One disk would count as two replicas."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ from ..replica_set import ReplicaSet
 
 
 async def same_brick(afr: ReplicaSet, child: int) -> str:
-    """The name of another child that reaches the same brick; "" if there is none. A lock that is held through one child
-    is refused through the other. So nothing is written, and a clone of a disk is told from the disk itself."""
+    """Return the name of another child that reaches the same brick, or "".
+
+    A lock held through one such child is refused through the other. This test writes nothing, and distinguishes a disk
+    from its clone.
+    """
     lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.name}:{afr.seams.new_gfid().text}"
-    with suppress(OSError):  # a child that cannot lock cannot be told apart
+    with suppress(OSError):  # a child that cannot lock cannot be tested
         async with held(afr, [child], afr.copies.own_call(), lock, domain, wait=False):
             for other, node in enumerate(afr.children):
                 try:

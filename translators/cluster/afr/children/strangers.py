@@ -1,13 +1,13 @@
-"""Disks that do not belong together stand in one mirror. Which of them is right, only a person knows: these are the
-facts, and the command that keeps all files.
+"""Operator hints for a mirror whose disks do not belong together.
 
-There are two cases:
+Only the operator knows which disk is right, so this reports the facts and the command that keeps all files. There are
+two cases:
 
-- The mirror was used while its disks were not mounted, and its empty mount points became a new mirror. As soon as one
-  disk is mounted, it has all the files, and the mount point beside it has almost none. So the fuller one is right.
-- An old disk was put in again, and its successors do not remember it (see `predecessors`). It has files in common with
-  them. The number of files says nothing here: whoever removes files has fewer than an old disk. So the one is right on
-  which more has happened.
+- The mirror was used while its disks were unmounted, so the empty mount points became a new mirror. Once one disk is
+  mounted, it has all the files and the other mount point has almost none. The disk with more files is right.
+- An old disk was reinserted, and its successors no longer list it among the replaced disks. It has files in common with
+  them. File counts mean nothing here, since deletions leave the current disk with fewer. The disk with the higher
+  generations is right.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from .older_disks import last_use
 
 
 async def which_to_keep(afr: ReplicaSet, known: KnownChildren) -> str:
-    """How many files each copy has, which was used last, and how to keep them all. "" if the copies belong together."""
+    """Return a hint with each replica's file count and how to keep all files, or "" if they belong together."""
     reasons = known.reasons.values()
     if not any(why.startswith((*STRANGERS, SAME_COPY)) for why in reasons):
         return ""
@@ -36,7 +36,7 @@ async def which_to_keep(afr: ReplicaSet, known: KnownChildren) -> str:
     latest = max(children, key=lambda child: used[child])
     if SAME_COPY in reasons:
         return f"{words}; {name_of(latest)} was used last: take the older disk away"
-    if afr.copies.up:  # these go on, and what another disk alone has is joined
+    if afr.copies.up:  # these keep serving, and files unique to another disk are merged in
         strangers = [name for name, why in known.reasons.items() if why.startswith(STRANGERS)]
         fills = [_filling(name, " and ".join(map(name_of, sorted(afr.copies.up)))) for name in strangers]
         return f"{words}: {'; '.join(fills)}"
@@ -44,7 +44,7 @@ async def which_to_keep(afr: ReplicaSet, known: KnownChildren) -> str:
         return f"{words}: mount the missing disks"
     other, right = sorted(children, key=lambda child: (counts[child], -child))
     if counts[other] and await _have_a_common_past(afr, other, right):
-        # A new disk takes over the milestones of the one that it replaces, so its own are higher.
+        # A new disk inherits the generations of the one it replaces, so its own are higher.
         passed = {child: sum(known.milestones.notes.get(child, ())) for child in children}
         other, right = sorted((other, right), key=lambda child: (passed[child], used[child]))
         words += f"; {name_of(right)} has the later state"
@@ -56,8 +56,10 @@ def _filling(name: str, source: str) -> str:
 
 
 async def _have_a_common_past(afr: ReplicaSet, small: int, large: int) -> bool:
-    """Does a file or directory of the smaller disk stand on the other, too? Each has an id of its own, which is copied
-    with it. Two mirrors that began apart have none in common, but for the directory of features/shard."""
+    """Return whether any object on the smaller disk also exists on the larger one, by gfid.
+
+    Mirrors that were created separately share no gfid, except that of the features/shard directory.
+    """
     from volgraph.translators.features.shard.blocks import DIRECTORY as BLOCKS
 
     directories, asked, call = [ROOT_GFID], 0, afr.copies.own_call()
@@ -66,7 +68,7 @@ async def _have_a_common_past(afr: ReplicaSet, small: int, large: int) -> bool:
             if iatt.gfid == BLOCKS:
                 continue
             asked += 1
-            with suppress(OSError):  # it is not there
+            with suppress(OSError):  # not found
                 await afr.children[large].lookup(call, Loc(iatt.gfid))
                 return True
             if iatt.is_dir:

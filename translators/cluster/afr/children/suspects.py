@@ -1,21 +1,21 @@
-"""Suspects: bricks that were in use when their machine lost power. What was not fsynced may be lost there, marks
-included.
+"""Unclean replicas (suspects): bricks that were in use when their host lost power.
 
-A brick says that it is suspect when its root is looked up. An afr with such a child, or with several, has these cases:
+Anything not fsynced may be lost there, including changelog counters. A brick reports that it is unclean when its root
+is looked up. There are three cases:
 
-- **Another child is trusted.** Reads and heals use only the trusted copies. A full heal copies everything from them to
-  the suspects, without comparing, and then tells the bricks that they are trusted again.
-- **All children that are up are suspect.** The marks alone decide which copies are good. A full heal first compares the
-  copies, and marks what differs.
-- **Suspects may have acknowledged a change without any trusted child.** Then this afr is suspect itself, to an afr
-  above it (`decisive`). An afr behind a server cannot know when that one will come. It trusts its bricks once they are
-  equal, and stays suspect to the afr above by a key on their roots (`Keys.suspect`).
+- Another replica is trusted. Reads and heals use only trusted replicas. A full heal copies everything from them to the
+  unclean ones without comparing, and then tells those bricks that they are trusted again.
+- All online replicas are unclean. The changelog alone decides which copies are good. A full heal first compares the
+  copies and records blame for what differs.
+- Unclean replicas may have acknowledged a change without any trusted one. This afr then reports itself as unclean to an
+  afr above (`decisive`). An afr behind a server cannot know when that one will connect, so it trusts its bricks once
+  they are equal, and stays unclean to the afr above through a key on their roots (`Keys.suspect`).
 
-The same key is set when an operator gives up a replica that may have acknowledged a change without the remaining ones.
+The same key is set when the operator abandons a replica that may have acknowledged a change without the remaining ones.
 
-A suspect needs no marks on disk that blame it for everything, as it says itself that it is suspect. Such marks would do
-harm if the trusted copies went away and the suspect went on alone. It would blame them for missing its changes, while
-they blame it for everything, and that is split-brain.
+An unclean replica is not blamed on disk for everything, since it reports its own state. Such blame would be harmful if
+the trusted replicas went offline and it continued alone: it would blame them for its new changes while they blamed it
+for everything, which is split-brain.
 """
 
 from __future__ import annotations
@@ -34,22 +34,22 @@ from ..copies import Copies
 from ..verdict import Copy, contents_of, readable, stand_ins
 
 SUSPECT, UNRECONCILED = 1, 2
-"""The values of `SUSPECT_KEY` in a reply. With the second, the replicas of the afr may still differ from each other."""
+"""The values of `SUSPECT_KEY` in a reply. `UNRECONCILED` means that the afr's replicas may still differ."""
 
 
 class Suspects:
-    """The suspect children of one afr, according to their last answers."""
+    """The unclean replicas of an afr, according to their last replies."""
 
     def __init__(self, copies: Copies) -> None:
         self._copies = copies
         self.children: set[int] = set()
         self.being_refilled: set[int] = set()
-        """The suspects to which the present full heal copies everything."""
+        """The unclean replicas to which the current full heal is copying everything."""
         self.refilled: set[int] = set()
-        """The suspects that a full heal has repaired completely since they last came up."""
+        """The unclean replicas that a full heal has completely repaired since they last came up."""
 
     def learn(self, child: int, suspect: bool) -> bool:
-        """Take over whether a child says that it is suspect. True if that is news."""
+        """Record whether a child reports itself as unclean. Return whether that changed."""
         if suspect == (child in self.children):
             return False
         self._copies.generation += 1
@@ -61,16 +61,16 @@ class Suspects:
         return True
 
     def went(self, child: int) -> None:
-        """A child is down. It may lose its power again, and with it what a heal copied to it."""
+        """Handle a child going down. It may lose power again, and with it whatever a heal copied to it."""
         self.being_refilled.discard(child)
         self.refilled.discard(child)
 
     @property
     def decisive(self) -> bool:
-        """True if suspects, together with children that are down, are enough for a quorum.
+        """Whether the unclean and the offline replicas together form a quorum.
 
-        Then they may have acknowledged a change that no trusted child has seen, and may have lost it. No child can
-        tell. So this afr counts as suspect for an afr above it.
+        They may then have acknowledged, and lost, a change that no trusted replica saw. No replica can tell, so this
+        afr counts as unclean to an afr above.
         """
         copies = self._copies
         trusted = copies.up - self.children
@@ -84,8 +84,7 @@ class Suspects:
             await synced(copies.children[child])
 
     def shown(self, xdata: Xdata | None) -> Xdata | None:
-        """Correct the reply to a lookup of the root, for an afr above. The reply comes from one child, and says only
-        whether that child is suspect."""
+        """Adjust the xdata of a root lookup to report the state of this whole afr, not of the replying child."""
         if self.decisive or self._copies.keys.suspect in (xdata or {}):
             return {**(xdata or {}), SUSPECT_KEY: SUSPECT if self.children <= self.refilled else UNRECONCILED}
         if xdata is None or SUSPECT_KEY not in xdata:
@@ -93,12 +92,15 @@ class Suspects:
         return {name: value for name, value in xdata.items() if name != SUSPECT_KEY}
 
     def prefer_trusted(self, copies: Collection[int]) -> frozenset[int]:
-        """The trusted ones among some good copies; all of them if none is trusted."""
+        """Return the trusted replicas among some good ones, or all of them if none is trusted."""
         return frozenset(copies) - self.children or frozenset(copies)
 
     def readable(self, copies: Mapping[int, Copy]) -> frozenset[int]:
-        """The copies of an object that may be read. A suspect copy may be read in two cases only: no trusted copy is
-        there, or the suspect blames all trusted copies, and so has something that they lack."""
+        """Return the copies of an object that may be read.
+
+        An unclean copy qualifies only if there is no trusted copy, or if it blames all trusted copies and so has
+        something they lack.
+        """
         good = readable(copies)
         if good.isdisjoint(self.children):
             return good
@@ -108,11 +110,12 @@ class Suspects:
         )
 
     def silent(self, directory: Mapping[int, Copy]) -> frozenset[int]:
-        """The suspects that say nothing about the names in a directory, of which these are the copies. What the volume
-        has removed may be back there, and what it has made may be lost. There are two exceptions:
+        """Return the unclean replicas that have no vote on a directory's entries, given the directory's copies.
 
-        - No trusted copy is there, or none that is complete.
-        - The suspect blames all trusted copies for names: it has some that they lack.
+        On such a replica, removed entries may have reappeared and new ones may be lost. It keeps its vote if:
+
+        - there is no complete trusted copy, or
+        - it blames all trusted copies for entries, and so has some that they lack.
         """
         trusted = directory.keys() - self.children - self._copies.unfilled
         if not self.children or not trusted:
@@ -125,13 +128,18 @@ class Suspects:
         )
 
     def holds(self, child: int, iatt: Iatt, stood: Stood, ahead_ns: int = 0) -> bool:
-        """Does the copy of this child hold what is on record of it? A suspect may hold an earlier state, too.
-        `ahead_ns`: see `Stood.is_still`."""
+        """Return whether a replica's copy matches the pre-image, or an earlier state if the replica is unclean.
+
+        See `Stood.is_still` for `ahead_ns`.
+        """
         return (stood.is_no_newer if child in self.children else stood.is_still)(iatt, ahead_ns)
 
     def as_if_blamed(self, copies: Mapping[int, Copy], kind: Kind) -> Mapping[int, Copy]:
-        """The copies with marks added in memory: as if each trusted copy blamed each suspect. A trusted copy that the
-        suspect blames gets no such mark, because the suspect may hold changes that this copy missed."""
+        """Return the copies with in-memory blame of each unclean replica by each trusted one.
+
+        A trusted copy that the unclean one blames gets no such blame, because it may have missed changes that the
+        unclean one holds.
+        """
         suspects, trusted = copies.keys() & self.children, copies.keys() - self.children
         if kind is Kind.DATA:
             trusted -= stand_ins(copies)

@@ -1,12 +1,15 @@
-"""Programs of one user on one machine tell each other of a copy on a server that is `behind`, and alone.
+"""Host-local stale markers, by which one user's processes tell each other that a remote replica is outdated.
 
-A program that has made changes without that copy knows that it is old, and does not use it. One that starts now could
-not know: it would read old text, and say that work goes on. So from the first missed change on, the first one leaves
-a note in the folder that the user's programs share. A later note could come after another program has let the copy in.
-It holds a lock on the note: one of a program that has ended does not count. An early note, of a copy that is still
-away, does not count either while its program is stopped: that cannot take it back when another one heals the copy.
+A client that wrote while a replica was offline knows not to use that replica alone. A newly started client cannot know
+this, and would read stale data while reporting the volume as available. So from the first missed change on, the first
+client keeps a marker file in a directory that the user's processes share. A marker written later could come after
+another client has already admitted the replica.
 
-Disks of this machine need no notes: there one program has the volume, and the others go through it.
+The writer holds a lock on its marker, so the marker of an exited process does not count. An early marker, for a replica
+that is still offline, also does not count while its writer is stopped, because the writer could not withdraw it if
+another client healed the replica.
+
+Local disks need no markers, since one process owns the volume and the others go through it.
 """
 
 from __future__ import annotations
@@ -34,17 +37,17 @@ Identities = Mapping[int, Identity | None]
 class ToldBehind:
     afr: ReplicaSet
     given_up: bool = False
-    """A person has given up the newer copy in this program, or it is about to end."""
+    """Whether the operator has abandoned the newer replica through this client, or the client is shutting down."""
     _disks: dict[int, Identity] = field(init=False, factory=dict)
-    """By child, its disk as the copies list it: it may have been away since this program began."""
+    """Each child's UUID as listed by the replicas, since it may have been offline since this client started."""
     _refused: frozenset[int] = field(init=False, default=frozenset())
     _own: dict[tuple[int, frozenset[int], str], tuple[Path, int]] = field(init=False, factory=dict)
-    """By child, newer copies and ending, the note of this program, with the descriptor that has the lock."""
+    """This client's marker files and the descriptors that lock them, by child, newer replicas and suffix."""
 
     def may_serve(self, admitted: Collection[int], identities: Identities) -> frozenset[int]:
-        """The children that are not behind, as far as this program and the others know."""
+        """Return the admitted children that may serve, given what this and other clients know to be outdated."""
         serving = self.afr.behind.may_serve(admitted)
-        shared = isinstance(self.afr.seams.network, Sockets)  # simulated disks may have the ids of others
+        shared = isinstance(self.afr.seams.network, Sockets)  # simulated disks may have the UUIDs of other disks
         if not shared or not any(node.remote for node in children_first(self.afr)):
             return serving
         for child in admitted:
@@ -63,14 +66,14 @@ class ToldBehind:
         self.tell()
 
     def tell(self) -> None:
-        """To be called when a copy falls behind, or is known to be healed."""
+        """Update this client's markers. Call when a replica becomes outdated or is known to be healed."""
         behind, keys = self.afr.behind, self.afr.copies.keys.pending
         children = () if self.given_up else behind.children & self._disks.keys()
         wanted = {
             (child, behind.newer_than(child), ENDING if child in self._refused else EARLY_ENDING) for child in children
         }
         for child, newer, ending in wanted - self._own.keys():
-            with suppress(OSError):  # without the folder, each program knows only what it has done itself
+            with suppress(OSError):  # without the directory, each client knows only of its own changes
                 self._own[child, newer, ending] = _noted(self._disks[child], [keys[other] for other in newer], ending)
         for outdated in self._own.keys() - wanted:
             note, lock = self._own.pop(outdated)
@@ -79,7 +82,7 @@ class ToldBehind:
             os.close(lock)
 
     def _why_not(self, child: int, serving: Collection[int], identity: Identity | None) -> str:
-        """What another program says of a child, for people."""
+        """Return a message if another client's marker forbids using this child, else ""."""
         here = {self.afr.copies.keys.pending[each] for each in serving}
         for newer in _notes(identity) if identity is not None else ():
             if here.isdisjoint(newer):
@@ -89,8 +92,11 @@ class ToldBehind:
 
 
 def _noted(disk: Identity, newer: Collection[str], ending: str = ENDING) -> tuple[Path, int]:
-    """`newer`: the keys of the copies that have what this disk misses. The note gets its name when it is written and
-    locked: others would remove one without a lock, and take an empty one for the whole."""
+    """Create and lock a marker. `newer` holds the pending keys of the replicas that have the missed changes.
+
+    The marker gets its final name only once it is written and locked. Other clients would delete an unlocked one and
+    take an empty one for complete.
+    """
     note = Path(own_folder(), f"{disk.own.hex()}.{os.getpid()}-{os.urandom(4).hex()}{ending}")
     begun = note.with_suffix(".begun")
     file = os.open(begun, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
@@ -107,7 +113,7 @@ def _noted(disk: Identity, newer: Collection[str], ending: str = ENDING) -> tupl
 
 
 def _notes(disk: Identity) -> Iterator[list[str]]:
-    """What programs that still run say of a disk. The notes of others are removed."""
+    """Yield the contents of running clients' markers for a disk, and delete those of exited clients."""
     for note in Path(folder_of(os.geteuid())).glob(f"{disk.own.hex()}.*{ENDING}"):
         with suppress(OSError), note.open("rb") as file:
             if os.fstat(file.fileno()).st_uid != os.geteuid():
@@ -121,7 +127,7 @@ def _notes(disk: Identity) -> Iterator[list[str]]:
 
 
 def _writer_runs(note: Path) -> bool:
-    """False if it is stopped, or has ended and left the lock to a process that it has forked."""
+    """Return False if the marker's writer is stopped, or has exited and left the lock to a forked process."""
     pid = note.name.split(".")[1].partition("-")[0]
     with suppress(OSError):
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1] not in (b"T", b"t", b"Z")

@@ -1,8 +1,8 @@
-"""Two copies without a quorum can each be used alone. What one of them took then is on record there, and the other
-cannot know of it.
+"""Evidence for the operator on whether two replicas may have diverged.
 
-But it knows until when both had the same: if it has never noted that the other one missed something, both took each
-change that it took itself. So a person is told this time, and knows whether the other one was used since.
+Without overlapping quorums, each replica of a pair can be used alone, and the other cannot know of the changes made
+then. But a replica does know until when both were identical: if it has never blamed the other, both received every
+change that it received. The operator is shown that time and can tell whether the other replica was used since.
 """
 
 from __future__ import annotations
@@ -19,15 +19,16 @@ from .older_disks import last_use
 
 
 async def last_change(afr: ReplicaSet) -> float | None:
-    """When a copy that is here last took a change, or was compared with all others, in seconds since 1970. None: that
-    is not known."""
+    """Return the Unix time at which an online replica was last changed or fully compared, or None if unknown."""
     used = [(await last_use(afr, child)).time_ns / 1e9 for child in sorted(afr.copies.up)]
     return max(*used, (await history_of(afr)).compared_at, 0.0) or None
 
 
 async def has_missed_something(afr: ReplicaSet, child: int, marked: Collection[Gfid]) -> bool:
-    """Have the copies here taken a change without this one? Then somebody has decided to go on without it. `marked`:
-    the objects that may bear marks."""
+    """Return whether the online replicas took a change without this one, meaning someone chose to continue.
+
+    `marked` holds the objects that may have changelog counters.
+    """
     async with aclosing(marked_copies(afr, sorted(marked)[:LOOKED_AT_MAX])) as found:
         async for _, copies in found:
             if any(any(copy.record.pending[child]) for copy in copies.values()):

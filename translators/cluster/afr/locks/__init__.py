@@ -1,1 +1,1 @@
-"""Locks on all children, and the files that callers have open."""
+"""Locking across all replicas, and the fds that callers have open."""

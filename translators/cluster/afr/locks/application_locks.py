@@ -1,15 +1,14 @@
-"""Applications' fcntl locks: on which children each is held, and what happens to it when children go and come.
+"""Applications' fcntl locks: which replicas hold each lock, and its recovery when replicas reconnect.
 
-A lock counts as held as long as no other client can have it. That is so while a quorum of children holds it, or while
-the other children are no quorum.
+A lock counts as held as long as no other client can acquire it: while a quorum of replicas holds it, or while the other
+replicas are not a quorum.
 
-- A child that goes forgets the lock.
-- When the child comes back, the lock is taken there once more. Only then does the fd through which it was taken count
-  as open there.
-- If another client could get the lock first, the lock is lost, and the fd with it: every fop through the fd is EBADFD
-  until it is closed.
+- A replica that disconnects drops the lock.
+- When it returns, the lock is reacquired there. Only then does the lock's fd count as open on that replica.
+- If another client could have acquired the lock first, the lock is lost, and every fop on its fd fails with EBADFD
+  until the fd is closed.
 
-An fd through which nothing is locked is never lost.
+An fd that holds no locks is never lost.
 """
 
 from __future__ import annotations
@@ -47,18 +46,22 @@ LOCKS_MAX = 65536
 FDS_AT_ONCE = 64
 RETRY_SECONDS = 1.0
 RETRY_SECONDS_MAX = 30.0
-"""The least and the longest pause between two attempts to take locks once more, where another client holds them or the
-file is not there yet."""
+"""The upper bound of the backoff, which starts at `RETRY_SECONDS`, between attempts to reacquire locks.
+
+An attempt fails if another client holds the lock or the file does not exist on the replica yet.
+"""
 GRACE_SECONDS = 1.0
-"""For so long another client may hold a lock of ours on a child that came back. Within this time it may be a mere
-attempt, which the other client gives back at once."""
+"""How long another client may hold one of our locks on a returned replica before ours counts as lost.
+
+Within this time it may be only a failed attempt, which that client releases immediately.
+"""
 
 Owner: TypeAlias = tuple[str, bytes, Gfid]
 """The client, the lock owner and the object."""
 
 
 class ApplicationLocks:
-    """The fcntl locks that callers of one afr hold."""
+    """The fcntl locks held by the callers of one afr."""
 
     def __init__(self, afr: ReplicaSet, files: OpenFiles, callers: CallerLocks) -> None:
         self._afr = afr
@@ -67,22 +70,27 @@ class ApplicationLocks:
         self._callers = callers
         self.held = FdLocks()
         self._users: dict[Fd, OpenFd] = {}
-        """The open fds through which a lock was ever asked for."""
+        """The open fds on which a lock has ever been requested."""
         self._requests: dict[Owner, list[Waiter]] = {}
-        """The requests of each owner that are under way."""
+        """Each owner's requests in flight."""
         self._retaking: dict[Owner, ReplyFuture[None]] = {}
-        """The owners for which a lock is being taken once more; settled when that is done. For one owner, no child is
-        asked for this and for a new request at the same time."""
+        """A future for each owner whose lock is being reacquired, settled when that is done.
+
+        For one owner, a replica never gets a reacquisition and a new request concurrently.
+        """
         self._catching_up = False
         self._news: ReplyFuture[None] = ReplyFuture()
-        """Settled when `_catch_up` should try again before its pause is over."""
+        """Settled to make `_catch_up` retry before its backoff ends."""
         self._closed = False
 
     # --- the fop -----------------------------------------------------------------------------------------------------
 
     async def lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Locked:
-        """EAGAIN, EDEADLK and ENOLCK as from a single brick. ENOTCONN: too few children are up. EBADFD: an earlier lock
-        was lost."""
+        """Test, acquire or release an fcntl lock.
+
+        Raise EAGAIN, EDEADLK and ENOLCK as a single brick would, ENOTCONN without a quorum, and EBADFD if an earlier
+        lock was lost.
+        """
         await self._files.caught_up(fd)
         if command == LockCommand.GET:
             return await self._conflicting_lock(call, fd, flock)
@@ -91,7 +99,7 @@ class ApplicationLocks:
             self._users[fd] = slot
         owner = (call.client, call.lk_owner, fd.gfid)
         if flock.type != LockType.UNLOCK:
-            self._files.refuse_other_version(fd)  # else SQLite would put its cached pages into a new journal
+            self._files.refuse_other_version(fd)  # otherwise SQLite would write its cached pages to a new journal
             await self._until_given_back(owner)
         await self._until_retaken(owner)
         with self._request(fd, owner, slot) as waiter:
@@ -102,15 +110,14 @@ class ApplicationLocks:
             return await self._take(call, fd, slot, command == LockCommand.WAIT, flock, waiter)
 
     async def _conflicting_lock(self, call: Call, fd: Fd, flock: Flock) -> Locked:
-        """The lock that is in the way, as any child tells it: a child that has just come back may not know it yet."""
+        """Return a conflicting lock reported by any replica, since one that just returned may not have it yet."""
         outcomes = await self._afr.laggards.fan_out(Translator.lk, call, fd, LockCommand.GET, flock)
         reply = self._afr.copies.quorum_reply(outcomes)
         found = [each.value for each in outcomes if each.value is not None and each.value.flock.type != LockType.UNLOCK]
         return found[0] if found else reply
 
     async def _take(self, call: Call, fd: Fd, slot: OpenFd | None, wait: bool, flock: Flock, waiter: Waiter) -> Locked:
-        """Take a lock on all children. Give it back if the fd was closed or lost meanwhile, or if too few children hold
-        it."""
+        """Acquire a lock on all replicas. Release it if the fd was closed or lost meanwhile, or without a quorum."""
         afr = self._afr
         if len(self.held) >= LOCKS_MAX:
             raise fail(errno.ENOLCK, f"{afr.name}: {LOCKS_MAX} locks are held")
@@ -129,20 +136,18 @@ class ApplicationLocks:
         return granted.reply  # type: ignore[no-any-return]
 
     async def _until_retaken(self, owner: Owner) -> None:
-        """Return when no lock of this owner is being taken once more."""
+        """Wait until none of this owner's locks is being reacquired."""
         while owner in self._retaking:
             await self._retaking[owner]
 
     async def _after_wait(self, fd: Fd, owner: Owner) -> None:
-        """Called when a request has waited on one child, before the next child is asked: children may have gone and
-        come back during the wait."""
+        """Recover the fd and its locks after a blocking wait, during which replicas may have reconnected."""
         await self._files.caught_up(fd)
         await self._until_retaken(owner)
 
     @contextmanager
     def _request(self, fd: Fd, owner: Owner, slot: OpenFd | None) -> Iterator[Waiter]:
-        """While the context lasts, a request of this owner is under way; after a cancellation, until everything is
-        given back."""
+        """Track a request of this owner for the duration of the block, or after a cancellation until it is undone."""
         waiter = Waiter(after_wait=partial(self._after_wait, fd, owner))
         self._requests.setdefault(owner, []).append(waiter)
         try:
@@ -161,8 +166,7 @@ class ApplicationLocks:
             del self._requests[owner]
 
     async def _until_given_back(self, owner: Owner) -> None:
-        """Return when cancelled requests of this owner are given back. Otherwise a new lock could be given back with
-        them."""
+        """Wait until this owner's cancelled requests are undone, so that their unlocks cannot release a new lock."""
         for waiter in list(self._requests.get(owner, ())):
             if waiter.giving_back is not None:
                 over: ReplyFuture[None] = ReplyFuture()
@@ -170,7 +174,7 @@ class ApplicationLocks:
                 await over
 
     def _in_use(self, owner: Owner) -> frozenset[int]:
-        """The children where a request of this owner is taking or returning a lock."""
+        """Return the replicas on which a request of this owner is acquiring or releasing a lock."""
         found: frozenset[int] = frozenset()
         for waiter in self._requests.get(owner, ()):
             if waiter.waits_on is None:
@@ -178,10 +182,10 @@ class ApplicationLocks:
             found |= waiter.kept.on(self._afr.copies) | {waiter.waits_on}
         return found
 
-    # --- what gives locks back -----------------------------------------------------------------------------------
+    # --- implicit release ----------------------------------------------------------------------------------------
 
     def flushed(self, call: Call, fd: Fd) -> None:
-        """The owner has closed the file, and holds no lock of it any more."""
+        """Forget the owner's locks on a file that it has closed."""
         self.held.given_back(call.client, call.lk_owner, fd.gfid)
 
     def released(self, fd: Fd) -> None:
@@ -192,34 +196,34 @@ class ApplicationLocks:
         self.held.disconnected(client)
 
     def close(self) -> None:
-        """The graph is about to stop."""
+        """Stop recovering locks, because the graph is shutting down."""
         self._closed = True
 
-    # --- children that go and come -------------------------------------------------------------------------------
+    # --- child events --------------------------------------------------------------------------------------------
 
     @property
     def _all_children(self) -> frozenset[int]:
         return frozenset(range(len(self._afr.children)))
 
     def went(self, child: int) -> None:
-        """A child is gone, and has forgotten all locks."""
+        """Record that a replica disconnected and dropped all its locks."""
         for slot in self._users.values():
             slot.doubt({child})
         for lock in self.held:
             self._forgotten_by(lock, child)
 
     def changed(self, child: int) -> None:
-        """Below a child that is a cluster, something may have gone or come back."""
+        """Recheck the locks on a child that is a cluster, below which a brick may have disconnected or returned."""
         for slot in self._users.values():
             slot.doubt({child})
         self.wake()
 
     def failed_on(self, fd: Fd, children: frozenset[int]) -> None:
-        """These children missed a change that was made through the fd. Perhaps the fd is no longer good there.
+        """Recheck an fd on replicas that missed a change made through it, where it may no longer be valid.
 
-        EBADFD: a lock was lost. ENOTCONN: only fenced children know whether a lock was lost. Such a child may have been
-        restarted, and have forgotten the lock, long before its connection is cut. Then the other children may have
-        given the lock to another client.
+        Raise EBADFD if a lock was lost. Raise ENOTCONN if only fenced replicas know whether one was. Such a replica may
+        have restarted and dropped the lock long before its connection times out, so the others may have granted the
+        lock to another client.
         """
         slot = self._users.get(fd)
         if slot is not None:
@@ -232,8 +236,7 @@ class ApplicationLocks:
             )
 
     def bad_on(self, fd: Fd, child: int) -> None:
-        """The child itself says that the fd is not good there. If it is a cluster, one of its own children may have
-        gone and come back."""
+        """Record that a child reports the fd as invalid. If it is a cluster, one of its bricks may have reconnected."""
         for lock in self.held.through(fd):
             self._forgotten_by(lock, child)
 
@@ -243,15 +246,15 @@ class ApplicationLocks:
             self._lost(lock)
 
     def _may_be_lost(self, on: frozenset[int]) -> bool:
-        """True if another client could have the lock, given that only these children hold it for its owner."""
+        """Return whether another client could hold a lock that its owner holds only on these replicas."""
         return not self._afr.copies.quorum.met(on) and self._free_elsewhere(on)
 
     def _free_elsewhere(self, on: frozenset[int]) -> bool:
-        """True if the other children are a quorum: another client could get the lock from them."""
+        """Return whether the other replicas are a quorum, from which another client could acquire the lock."""
         return self._afr.copies.quorum.met(self._all_children - on)
 
     def _lost(self, lost: FdLock) -> None:
-        """A lock is lost. So its fd fails from now on, and all that was locked through the fd is given back."""
+        """Handle a lost lock: make its fd fail from now on, and release all locks held through that fd."""
         if self._closed:
             return
         slot: OpenFd | None = lost.fd.slots.get(self._afr)
@@ -265,22 +268,22 @@ class ApplicationLocks:
         afr.laggards.give(unlocks, children, FcntlLock(lock.fd, lock.flock), lock.call, "")
         await afr.laggards.gather(unlocks, frozenset(afr.copies.up))
 
-    # --- taking locks once more ----------------------------------------------------------------------------------
+    # --- lock recovery -------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """A child has come back, or does not hold a lock that others hold: take the locks there once more."""
+        """Start reacquiring locks on replicas that have returned or lack a lock that others hold."""
         self._news.resolve(None)
         if self._fds_behind() and not self._catching_up and not self._closed:
             self._catching_up = True
             self._afr.tasks.start_daemon(self._catch_up())
 
     def _fds_behind(self) -> list[Fd]:
-        """The fds with locks that some child that is up does not hold."""
+        """Return the fds that have locks and are not fully recovered on some online replica."""
         behind = {fd: slot for fd, slot in self._users.items() if slot.missing & self._afr.copies.up}
         return [fd for fd in behind if self.held.through(fd)]
 
     async def _catch_up(self) -> None:
-        """Take locks once more, until all children that are up hold them."""
+        """Reacquire locks, with backoff, until all online replicas hold them."""
         pause = RETRY_SECONDS
         try:
             while behind := self._fds_behind():
@@ -298,7 +301,7 @@ class ApplicationLocks:
         return self._afr.tasks.start(self._files.follow(fd, self._users[fd], again=True))
 
     async def retake(self, fd: Fd, children: frozenset[int]) -> frozenset[int]:
-        """Take all locks of this fd on children that do not hold them. Returns the children that hold them all now."""
+        """Reacquire an fd's locks on those of `children` that lack them. Return the ones that now hold them all."""
         for lock in self.held.through(fd):
             owner = (lock.client, lock.owner, fd.gfid)
             await self._until_retaken(owner)
@@ -319,7 +322,7 @@ class ApplicationLocks:
         answers = wind(nodes, Translator.lk, lock.call, lock.fd, LockCommand.SET, lock.flock)
         outcomes = await afr.laggards.gather(answers, frozenset(afr.copies.up), lock.on)
         granted = {afr.copies.index[outcome.child] for outcome in outcomes if outcome.ok}
-        if not self.held.holds(lock):  # given back meanwhile, or lost
+        if not self.held.holds(lock):  # released or lost meanwhile
             await self._unlock(lock, granted)
             return
         lock.on |= {child for child in granted if afr.copies.departures[child] == since[child]}
@@ -329,8 +332,10 @@ class ApplicationLocks:
             self._held_by_another(lock)
 
     def _held_by_another(self, lock: FdLock) -> None:
-        """Another client holds the lock on a child that came back, and may hold it on a quorum. After `GRACE_SECONDS`
-        the lock is lost."""
+        """Note that another client holds the lock on a returned replica, and perhaps on a quorum.
+
+        The lock is lost if this lasts for `GRACE_SECONDS`.
+        """
         now = self._afr.seams.clock.monotonic()
         lock.refused_at = min(lock.refused_at, now)
         if now - lock.refused_at >= GRACE_SECONDS:

@@ -1,4 +1,4 @@
-"""Locks that callers above an afr take through it. Each is held on every child that is up, or on none."""
+"""Forwarded locks, which callers above take through an afr. Each is held on all online replicas or on none."""
 
 from __future__ import annotations
 
@@ -31,49 +31,50 @@ from .held import give, given
 
 @define
 class Granted:
-    """A lock that is held, and the reply of the first child."""
+    """A held lock, with the first replica's reply."""
 
     reply: Any
     children: list[int]
-    """The children that have granted it."""
+    """The replicas that granted it."""
     since: dict[int, int]
-    """How often each child had gone when it was asked (`Copies.departures`). One that has gone since has given the lock
-    back."""
+    """Each replica's `Copies.departures` count when it was asked. One that has disconnected since lost the lock."""
 
     def on(self, copies: Copies) -> frozenset[int]:
-        """The children that have granted the lock, and have not gone since."""
+        """Return the replicas that granted the lock and have not disconnected since."""
         return frozenset(child for child in self.children if copies.departures[child] == self.since[child])
 
 
 @define(eq=False)
 class Waiter:
-    """A caller whose lock is being taken on one child after the other. The caller gives up by unlocking before it has
-    the lock, or by being cancelled."""
+    """A caller whose lock is being acquired on one replica after another.
+
+    The caller gives up by unlocking before it has the lock, or by being cancelled.
+    """
 
     gave_up: bool = False
     waits_on: int | None = None
-    """The child on which it waits now."""
+    """The replica on which it is blocked."""
     kept: Granted = field(factory=lambda: Granted(None, [], {}))
-    """What the other children had granted when this wait began."""
+    """What the other replicas had granted when this wait began."""
     after_wait: Callable[[], Awaitable[object]] | None = None
-    """Awaited after each wait, before another child is asked."""
+    """Awaited after each blocking wait, before the next replica is asked."""
     since: dict[int, int] = field(factory=dict)
     """As in `Granted`."""
     giving_back: ReplyFuture[Any] | None = None
-    """After a cancellation: settled when everything is given back."""
+    """After a cancellation: settled when everything has been released."""
     holds: list[int] = field(factory=list)
-    """Once the whole lock is granted: the children that have granted it, and fenced ones that may still do so."""
+    """Once the lock is fully acquired: the replicas that granted it, and fenced ones that still may."""
 
 
 class Waiters:
-    """The callers that wait for a lock, by the lock."""
+    """The callers waiting for locks, by request."""
 
     def __init__(self) -> None:
         self._waiters: dict[tuple[object, ...], list[Waiter]] = {}
 
     @contextmanager
     def waiting(self, waiter: Waiter, call: Call, lock: Lock, domain: str) -> Iterator[None]:
-        """While the context lasts, `give_up` and `gone` reach this waiter."""
+        """Register the waiter for `give_up` and `gone` for the duration of the block."""
         key = _key(call, lock, domain)
         self._waiters.setdefault(key, []).append(waiter)
         try:
@@ -84,13 +85,12 @@ class Waiters:
                 del self._waiters[key]
 
     def give_up(self, call: Call, lock: Lock, domain: str) -> None:
-        """The caller unlocks what it waits for. If it waits several times for the same, only the last one gives up, as
-        on a child."""
+        """Cancel a wait because the caller unlocked. Of several identical waits only the last ends, as on a brick."""
         for waiter in self._waiters.get(_key(call, lock, domain), ())[-1:]:
             waiter.gave_up = True
 
     def gone(self, client: str) -> None:
-        """A client is gone. What it waits for on one child it must not get on the next."""
+        """Cancel a disconnected client's waits, so that they do not proceed to the next replica."""
         for key, waiters in self._waiters.items():
             if key[0] == client:
                 for waiter in waiters:
@@ -98,17 +98,17 @@ class Waiters:
 
 
 def _key(call: Call, lock: Lock, domain: str) -> tuple[object, ...]:
-    """What identifies a request: the same for a lock and for its unlock."""
+    """Return a key that is the same for a lock request and its unlock."""
     return (call.client, call.lk_owner, domain, *lock.covers)
 
 
 TURNS_MAX = 64
-"""How often `wait_in_turn` begins again, before it waits in the order that all clients keep."""
+"""How many times `wait_in_turn` restarts before it falls back to `wait_in_order`."""
 
 
 @define(eq=False)
 class Asking:
-    """One caller's lock, while it is being taken on the children that are up."""
+    """The acquisition of one caller's lock on the online replicas."""
 
     afr: ReplicaSet
     call: Call
@@ -124,40 +124,39 @@ class Asking:
 
     @property
     def busy(self) -> list[int]:
-        """The children on which another client holds the lock."""
+        """The replicas on which another client holds the lock."""
         return sorted(child for child, outcome in self.outcomes.items() if outcome.errno == errno.EAGAIN)
 
     @property
     def asked(self) -> list[int]:
-        """The children that have granted the lock, and fenced ones that may still do so."""
+        """The replicas that granted the lock, and fenced ones that still may."""
         fenced = self.afr.laggards.fenced
         return [child for child, outcome in self.outcomes.items() if outcome.ok or child in fenced]
 
     async def give(self) -> None:
-        """Give the lock back on all of these, and wait for the answers."""
+        """Release the lock on all replicas in `asked`, and wait for the replies."""
         await given(self.afr, give(self.afr, self.asked, self.call, self.lock, self.domain))
         self.outcomes = {}
 
     async def everywhere(self) -> None:
-        """Try all children that are up at once."""
+        """Try the lock on all online replicas concurrently."""
         await self._take(sorted(self.afr.copies.up), wait=False)
 
     async def wait_in_order(self) -> None:
-        """Wait for one child after the other. All clients keep the same order, so no two of them wait for each
-        other."""
+        """Block on one replica after another. All clients use the same order, which prevents deadlock."""
         await self.give()
         for child in sorted(self.afr.copies.up):
             await self._wait_on(child)
 
     async def wait_in_turn(self) -> None:
-        """Wait without holding the lock on any child before the first busy one:
+        """Wait for the lock without holding it on any replica before the first busy one.
 
-        - Wait for the first busy child.
-        - Try the children before it. If one of them is busy, begin again there.
-        - Wait for the children behind it, one after the other.
+        1. Block on the first busy replica.
+        2. Try the replicas before it. If one is busy, restart from there.
+        3. Block on the replicas after it, in order.
 
-        A child that was down has forgotten its locks. When it comes back, the client that holds the lock on the others
-        takes it there once more. If a waiting client held it there, the holder would lose its lock.
+        A replica that was down has dropped its locks. When it returns, the client that holds the lock on the others
+        reacquires it there. If a waiter held it on that replica, the holder would lose its lock.
         """
         for _ in range(TURNS_MAX):
             first = self.busy[0]
@@ -167,7 +166,7 @@ class Asking:
             if not self.busy:
                 for child in sorted(child for child in self.afr.copies.up if child > first):
                     await self._wait_on(child)
-                # Some children have come meanwhile, or gone and come back.
+                # Cover replicas that connected or reconnected meanwhile.
                 await self._take(list(self.afr.copies.up - self.granted.on(self.afr.copies)), wait=False)
             if self.waiter.gave_up or (not self.busy and self._decided):
                 return
@@ -180,16 +179,18 @@ class Asking:
 
     @property
     def _decided(self) -> bool:
-        """False if it is worth trying again: no child refused the lock and a quorum is up, but some have gone and come
-        back during the waits, so that too few hold the lock."""
+        """False if a retry is worthwhile: a quorum is online and none refused, but reconnects left too few holders."""
         quorum = self.afr.copies.quorum
         gone = {child for child, outcome in self.outcomes.items() if outcome.errno == errno.ENOTCONN}
         refused = self.outcomes.keys() - gone - set(self.granted.children)
         return quorum.met(self.granted.on(self.afr.copies)) or bool(refused) or not quorum.met(self.afr.copies.up)
 
     async def _wait_on(self, child: int) -> None:
-        """Wait for the lock on one child. EDEADLK is raised at once. The next child could not find the deadlock,
-        because the clients that wait for this one do so here."""
+        """Block for the lock on one replica.
+
+        EDEADLK is raised immediately. The next replica could not detect the deadlock, because the clients waiting for
+        this one are blocked here.
+        """
         if not self.waiter.gave_up:
             self.waiter.kept, self.waiter.waits_on = self.granted, child
             await self._take([child], wait=True)
@@ -209,16 +210,16 @@ class Asking:
             raise
 
     async def _take(self, children: Sequence[int], wait: bool) -> None:
-        """Ask these children for the lock, and take in their answers."""
+        """Request the lock on these replicas and record their outcomes."""
         afr, answers = self.afr, Answers[Any]()
         for child in sorted(set(children) - afr.laggards.fenced):
             self.waiter.since[child] = afr.copies.departures[child]
             self.lock.take(answers, (afr.children[child],), self.call, self.domain, wait)
-        # A child that lets the caller wait is not late. The wait ends if the child is fenced for something else.
+        # A replica that blocks the caller is not a straggler. The wait ends if it is fenced for another reason.
         withdrawal = partial(withdraw, afr, self.waiter, self.call, self.lock, self.domain) if wait else None
         try:
             outcomes = await afr.laggards.gather(answers, frozenset(afr.copies.up), (), withdrawal)
-        except Exception:  # a bug in a child, which may have granted the lock as the others have
+        except Exception:  # a bug in a child, which may nevertheless have granted the lock
             unsure = {afr.copies.index[each.child] for each in answers.outcomes if each.errno in (0, errno.EIO)}
             with suppress(Exception):
                 await given(afr, give(afr, sorted(unsure.union(self.asked)), self.call, self.lock, self.domain))
@@ -227,8 +228,7 @@ class Asking:
 
 
 def withdraw(afr: ReplicaSet, waiter: Waiter, call: Call, lock: Lock, domain: str) -> None:
-    """Stop waiting on the child on which the waiter waits now. Only once: a second unlock could take away what the
-    caller held before."""
+    """Withdraw the waiter's blocked request, at most once: a second unlock could release a lock held earlier."""
     child, waiter.waits_on = waiter.waits_on, None
     if child is not None:
         withdrawing = call.with_xdata({**(call.xdata or {}), WITHDRAW_KEY: 1})
@@ -236,22 +236,20 @@ def withdraw(afr: ReplicaSet, waiter: Waiter, call: Call, lock: Lock, domain: st
 
 
 class CallerLocks:
-    """The locks that callers of one afr take on all its children, and the callers that wait for one."""
+    """The locks that an afr's callers take on all replicas, and the callers waiting for them."""
 
     def __init__(self, afr: ReplicaSet) -> None:
         self._afr = afr
         self.waiters = Waiters()
 
     async def hold(self, call: Call, lock: Lock, domain: str, wait: bool, waiter: Waiter | None = None) -> Granted:
-        """Take a caller's lock on every child that is up, or on none.
+        """Acquire a caller's lock on all online replicas or on none.
 
-        All children are tried at once. If another client holds the lock on one, there are two cases:
+        All replicas are tried concurrently. If another client holds the lock on one of them and `wait` is true, block
+        on one replica after another. Without `wait`, release the others and raise EAGAIN.
 
-        - The caller will `wait`: one child after the other is waited for.
-        - Else the result is EAGAIN, and the lock is given back on the others.
-
-        ENOTCONN: too few children are up. ECANCELED: the caller has given up waiting. If the caller is cancelled, a
-        task of the graph gives back what was granted, and what still will be.
+        Raise ENOTCONN without a quorum, and ECANCELED if the caller gave up waiting. If the caller is cancelled, a task
+        of the graph releases whatever was or will be granted.
         """
         afr, waiter = self._afr, waiter or Waiter()
         work = afr.tasks.start(self._hold(call, lock, domain, wait, waiter))
@@ -294,10 +292,10 @@ class CallerLocks:
         return granted
 
     async def give_back(self, call: Call, lock: Lock, domain: str) -> Any:
-        """Unlock on all children, and withdraw what waits. Fails only if no child held the lock.
+        """Unlock on all replicas and withdraw blocked requests. Fail only if no replica held the lock.
 
-        Children that are down are asked, too. One that is a cluster may have children that are up, and these still hold
-        the lock.
+        Children that are down get the unlock too, because a cluster may have children that are up and still hold the
+        lock.
         """
         self.waiters.give_up(call, lock, domain)
         outcomes = await given(self._afr, give(self._afr, range(len(self._afr.children)), call, lock, domain))
@@ -307,18 +305,20 @@ class CallerLocks:
         raise combined_error(outcomes)
 
     async def lock_range(self, call: Call, domain: str, lock: InodeLock, command: LockCommand) -> Acknowledged:
-        """inodelk and finodelk."""
+        """Handle `inodelk` and `finodelk`."""
         unlocks, waits = lock.flock.type == LockType.UNLOCK, command == LockCommand.WAIT
         return await self._answer(call, domain, lock, unlocks, waits)
 
     async def lock_names(self, call: Call, domain: str, lock: EntryLock, command: EntryLockCommand) -> Acknowledged:
-        """entrylk and fentrylk."""
+        """Handle `entrylk` and `fentrylk`."""
         unlocks, waits = command == EntryLockCommand.UNLOCK, command == EntryLockCommand.LOCK
         return await self._answer(call, domain, lock, unlocks, waits)
 
     async def _answer(self, call: Call, domain: str, lock: Lock, unlocks: bool, waits: bool) -> Acknowledged:
-        """Lock or unlock. EINVAL if the domain is one in which this afr locks itself. A caller above could hold a lock
-        there that its own change needs down here, and would wait for itself."""
+        """Lock or unlock. Raise EINVAL for a domain that this afr uses itself.
+
+        A caller above could otherwise hold a lock that its own change needs here, and deadlock.
+        """
         if domain in (self._afr.name, self._afr.healing_domain):
             error = fail(errno.EINVAL, domain)
             error.add_note(f"an afr above {self._afr.name} needs another name: both would lock in the same domain")

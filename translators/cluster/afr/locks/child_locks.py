@@ -1,5 +1,4 @@
-"""The locks that can be taken on a child: a range of an object, names of a directory, or an application's lock of a
-file."""
+"""The lock types that can be taken on a replica: inode ranges, directory entries and applications' fcntl locks."""
 
 from __future__ import annotations
 
@@ -23,11 +22,11 @@ from volgraph.graph.lazy_attrs import define
 from volgraph.translators.storage.lock_table import WITHDRAW_KEY
 
 METADATA_RANGE_START = 2**63 - 2
-"""GlusterFS locks this byte and all behind it when it changes attributes. No file has bytes there."""
+"""GlusterFS locks from this offset onwards for metadata changes. No file has data there."""
 
 
 class Lock(Protocol):
-    """A lock that can be held on every child."""
+    """A lock that can be held on every replica."""
 
     @property
     def target(self) -> Loc | Fd:
@@ -36,38 +35,38 @@ class Lock(Protocol):
 
     @property
     def covers(self) -> tuple[object, ...]:
-        """What exactly is locked. An unlock with the same value gives the lock back."""
+        """A key for exactly what is locked. An unlock with the same key releases the lock."""
         ...
 
     @property
     def order(self) -> tuple[bytes, bytes]:
-        """All clients take several locks in this order, so that no two of them wait for each other."""
+        """The sort key by which all clients order multiple locks, to prevent deadlock."""
         ...
 
     def take(self, to: Answers[Any], children: Sequence[Translator], call: Call, domain: str, wait: bool) -> None:
-        """Wind the lock to these children."""
+        """Send the lock request to these children."""
         ...
 
     def give(self, to: Answers[Any], children: Sequence[Translator], call: Call, domain: str) -> None:
-        """Wind the unlock to these children."""
+        """Send the unlock to these children."""
         ...
 
 
 @define
 class InodeLock:
-    """A lock of a range of an object."""
+    """A lock on a byte range of an object."""
 
     target: Loc | Fd
     flock: Flock
 
     @classmethod
     def for_data(cls, target: Loc | Fd) -> InodeLock:
-        """A lock of every byte that the file can have."""
+        """Return a lock on every byte that the file can have."""
         return cls(target, Flock(length=METADATA_RANGE_START))
 
     @classmethod
     def for_metadata(cls, target: Loc | Fd) -> InodeLock:
-        """A lock of the object's attributes."""
+        """Return a lock on the object's metadata."""
         return cls(target, Flock(start=METADATA_RANGE_START))
 
     @property
@@ -96,7 +95,7 @@ class InodeLock:
 
 @define
 class EntryLock:
-    """A lock of one name of a directory, or (None) of all its names."""
+    """A lock on one entry of a directory, or on all its entries if `name` is None."""
 
     target: Loc | Fd
     name: bytes | None
@@ -104,7 +103,7 @@ class EntryLock:
 
     @classmethod
     def on(cls, loc: Loc) -> EntryLock:
-        """A lock of the name that `loc` gives."""
+        """Return a lock on the entry that `loc` names."""
         return cls(Loc(loc.parent), loc.name)
 
     @property
@@ -132,8 +131,11 @@ class EntryLock:
 
 @define
 class FcntlLock:
-    """An application's lock. It has no domain. `kept` tells what the owner held in the range before, as pieces that
-    cover it. The new lock has replaced these pieces, so `give` puts them back."""
+    """An application's fcntl lock, which has no domain.
+
+    `kept` returns what the owner previously held in the range, as pieces that cover it. The new lock replaces those
+    pieces, so `give` restores them.
+    """
 
     target: Fd
     flock: Flock

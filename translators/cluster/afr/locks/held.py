@@ -1,5 +1,7 @@
-"""How healers, and some reads, hold a lock on several children. A transaction takes its locks in phases instead, and
-callers above an afr have `caller_locks`."""
+"""Internal locks on several replicas, as a context manager for healers and some reads.
+
+Transactions take their locks in phases instead, and callers above an afr go through `CallerLocks`.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +21,10 @@ from .child_locks import Lock
 async def held(
     afr: ReplicaSet, children: Sequence[int], call: Call, lock: Lock, domain: str, wait: bool
 ) -> AsyncIterator[None]:
-    """Hold a lock on all these children while the context lasts. Raises the error of the first child that refuses.
+    """Hold a lock on all these replicas within the block. Raise the error of the first that refuses.
 
-    The children are asked one after the other, in the order that all clients keep. A cancellation leaves no lock
-    behind, even in the midst of a wait: all unlocks are sent before anything is awaited.
+    The replicas are locked one at a time, in the order that all clients use. A cancellation leaves no lock behind, even
+    during a blocking wait, because all unlocks are sent before anything is awaited.
     """
     asked: list[int] = []
     answers: Answers[Any] = Answers()
@@ -30,10 +32,11 @@ async def held(
         for child in children:
             if child in afr.laggards.fenced:
                 raise fail(errno.ENOTCONN, f"{afr.children[child].name} is fenced")
-            # Only the first wait is unlimited. After it, other clients may wait for locks that are held here already.
+            # Only the first wait is unbounded. After it, other clients may be waiting for locks already held here.
             before = afr.copies.up - {child} if asked or not wait else ()
             asked.append(child)
-            # A healer tries first: a distant child would not grant even a free lock before the request is withdrawn.
+            # A healer tries without blocking first: a distant replica would not grant even a free lock before the
+            # request is withdrawn.
             for waits in (False, True) if wait and afr.laggard_timeout and afr.laggards.is_patient else (wait,):
                 answers, node = Answers(), (afr.children[child],)
                 lock.take(answers, node, call, domain, waits)
@@ -56,19 +59,19 @@ async def held(
 async def _give_once_granted(
     afr: ReplicaSet, child: int, answers: Answers[Any], call: Call, lock: Lock, domain: str
 ) -> None:
-    """Give back a lock that a child still grants, because it does not let a waiting request be withdrawn."""
+    """Release a lock that is granted late by a child that cannot withdraw a blocked request."""
     (outcome,) = await answers.all()
     if outcome.ok:
         await given(afr, give(afr, [child], call, lock, domain))
 
 
 def give(afr: ReplicaSet, children: Sequence[int], call: Call, lock: Lock, domain: str) -> Answers[Any]:
-    """Send the unlocks, without waiting for the answers."""
+    """Send the unlocks without waiting for the replies."""
     answers: Answers[Any] = Answers()
     afr.laggards.give(answers, children, lock, call, domain)
     return answers
 
 
 async def given(afr: ReplicaSet, unlocks: Answers[Any]) -> list[Outcome[Any]]:
-    """Wait for the answers to the unlocks."""
+    """Wait for the replies to the unlocks."""
     return await afr.laggards.gather(unlocks, frozenset(afr.copies.up))

@@ -1,11 +1,11 @@
-"""Files that callers have open, on children that go and come.
+"""Open fds, and reopening them on replicas that reconnect.
 
-An fd may not be open on a child that was away, or that refused to open it. It is opened there at its next use after a
-child has come or gone. Until then the child acts on the gfid, and also while it lacks the file.
+An fd may not be open on a replica that was offline or refused the open. It is opened there at its next use after a
+membership change. Until then, and while the replica lacks the file, the replica acts on the gfid alone.
 
-A child that goes and comes back opens its fds again by itself, together with its connection. That fails if it
-comes back with an empty disk. So at the next use the child is asked whether the fd is good there. If not, the fd is
-closed and opened anew. It counts as open only when its locks are taken there once more (see `application_locks`).
+A child that reconnects reopens its fds by itself, which fails if it returns with an empty disk. So at the next use the
+child is asked whether the fd is valid, and if not, the fd is closed and opened again. It counts as open only once its
+locks have been reacquired there (see `ApplicationLocks`).
 """
 
 from __future__ import annotations
@@ -49,58 +49,65 @@ R = TypeVar("R")
 P = ParamSpec("P")
 
 NOT_FOR_CHILDREN = os.O_TRUNC | os.O_APPEND
-"""Flags of open that the afr carries out itself. Emptying a file is a change like any other. Where a file ends must not
-be left to each child."""
+"""Open flags that afr implements itself.
+
+Truncation is a change like any other, and the offset of an append must not be left to each replica.
+"""
 DONE_BY_OPENING = os.O_CREAT | os.O_EXCL
-"""Flags of open that have done their work when a file is open."""
+"""Open flags that have no further effect once the file is open."""
 REOPENING = Call(pid=-1, attributes=False)
-"""The call that opens an fd where it is missing. It is not the caller's: the caller's rights were checked at the first
-open, and the mode of the file may have changed since."""
+"""The internal call that reopens an fd.
+
+It does not use the caller's credentials: those were checked at the first open, and the file's mode may have changed
+since.
+"""
 
 
 Missing: TypeAlias = frozenset[int]
-"""The children where an fd is not open."""
+"""The replicas on which an fd is not open."""
 
 
 @define
 class OpenFd:
-    """What the afr knows of an open fd: the flags with which it was opened, and for a directory the listing that has
-    begun."""
+    """The state of an open fd, including its open flags and, for a directory, the listing in progress."""
 
     flags: int
     listing: JoinedListing | None = None
     missing: Missing = frozenset()
-    """The children on which the fd is not open."""
+    """The replicas on which the fd is not open."""
     unsure: Missing = frozenset()
-    """Those of `missing` that may have it open all the same, but without the locks that were taken through it."""
+    """The replicas in `missing` that may still have the fd open, but perhaps without its locks."""
     generation: int = 0
-    """The value of `Copies.generation` at the last attempt to open the fd where it is missing."""
+    """The membership epoch (`Copies.generation`) of the last attempt to reopen the fd."""
     following: ReplyFuture[None] | None = None
-    """Such an attempt is under way; settled when it is over."""
+    """The reopen attempt in progress, if any."""
     lost: bool = False
-    """Another client may hold what was locked through the fd: reads and writes through it fail."""
+    """Whether another client may hold a lock that was taken through this fd. Reads and writes then fail."""
     were_away: Missing = frozenset()
-    """The children that were away at any time since the file was opened."""
+    """The replicas that were offline at any time since the file was opened."""
     of_other_version: bool = False
-    """The file was in conflict, and the caller may know a version that has lost: reads, writes and locks fail."""
+    """Whether the file was in split-brain and the caller may have seen the losing version.
+
+    Reads, writes and locks then fail.
+    """
 
     def doubt(self, children: Collection[int]) -> None:
-        """On these children the fd was open, and may still be. Its locks may be gone there."""
+        """Mark the fd as uncertain on these replicas: it may still be open, but its locks may be gone."""
         self.unsure |= frozenset(children) - self.missing
         self.missing |= frozenset(children)
 
 
 def not_open(copies: Copies, outcomes: Collection[Outcome[Any]]) -> Missing:
-    """The children that have not opened an fd, or were not asked to."""
+    """Return the replicas that failed to open an fd or were not asked to."""
     return frozenset(range(len(copies.children))) - {copies.index[outcome.child] for outcome in outcomes if outcome.ok}
 
 
 ANONYMOUS = OpenFd(os.O_RDWR)
-"""For an fd that was not opened through this afr: it may read and write."""
+"""The state of an fd that was not opened through this afr. It may read and write."""
 
 
 class LocksOfFiles(Protocol):
-    """What `OpenFiles` needs of `ApplicationLocks`."""
+    """The interface of `ApplicationLocks` that `OpenFiles` uses."""
 
     async def retake(self, fd: Fd, children: frozenset[int]) -> frozenset[int]: ...
     def bad_on(self, fd: Fd, child: int) -> None: ...
@@ -112,17 +119,19 @@ class OpenFiles:
     def __init__(self, afr: ReplicaSet) -> None:
         self._afr = afr
         self._answers: dict[Fd, Answers[Any]] = {}
-        """For an fd that is being opened: the answers of the children."""
+        """The replicas' replies for each fd that is being opened."""
         self._pinned: dict[Fd, Gfid] = {}
-        """The object of each open fd. What is known of its copies must not be forgotten: when it has lost its last
-        name, the children can no longer be asked."""
+        """The object of each open fd.
+
+        Its cached state must not be evicted, because the replicas cannot be inspected once it has lost its last name.
+        """
         self._opened_late: dict[Fd, set[int]] = {}
-        """For each fd the fenced children that were asked to open it. They may still do so at any time."""
+        """For each fd, the fenced replicas that were asked to open it and may still do so at any time."""
         self.locks: LocksOfFiles
         """Set by `ApplicationLocks`."""
 
     def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> Awaitable[Acknowledged]:
-        """If the good copies are known, and all children answer at once, the reply is ready: it costs no task."""
+        """Open a file. If its good copies are cached and all replicas reply immediately, no task is needed."""
         afr, copies = self._afr, self._afr.copies
         good = copies.known_readable(loc.gfid)
         if not good or not copies.quorum.met(copies.up) or afr.strict_reads or flags & os.O_TRUNC:
@@ -152,8 +161,7 @@ class OpenFiles:
         return await self.opening(fd, os.O_DIRECTORY, self._opendir(call, loc, fd))
 
     async def _opendir(self, call: Call, loc: Loc, fd: Fd) -> tuple[Acknowledged, Missing]:
-        """The copies are asked anew which of them are good, so that the listing shows all that other clients have
-        changed until now."""
+        """Open a directory after a fresh inspection, so that the listing reflects other clients' changes so far."""
         afr = self._afr
         if afr.strict_reads:
             good = await certain_copies(afr, call, loc.gfid)
@@ -163,8 +171,10 @@ class OpenFiles:
         return self.opened(outcomes, good), not_open(afr.copies, outcomes)
 
     def opened(self, outcomes: Sequence[Outcome[Acknowledged]], good: frozenset[int]) -> Acknowledged:
-        """The reply to an open. Raises an error unless a quorum has opened the fd, and a good copy is among them. The
-        error is that of a good copy, if one has failed: a stale one may lack the object."""
+        """Return the reply to an open, or raise an error unless a quorum that includes a good replica succeeded.
+
+        A good replica's error is preferred, since a stale one may lack the object.
+        """
         index = self._afr.copies.index
         opened = {index[outcome.child] for outcome in outcomes if outcome.ok}
         if not self._afr.copies.quorum.met(opened) or not opened & good:
@@ -175,9 +185,12 @@ class OpenFiles:
     async def opening(
         self, fd: Fd, flags: int, work: Awaitable[tuple[R, Missing]], since: tuple[int, dict[int, Any]] | None = None
     ) -> R:
-        """Run `work`, which opens `fd` and tells on which children that failed. If the work fails or its caller is
-        cancelled, the fd is closed on all children; but not before the answers that are still on their way have
-        come. `since`: the generation and the fences when the children were asked, if that was earlier."""
+        """Run `work`, which opens `fd` and returns the reply and the replicas on which the open failed.
+
+        If it fails or the caller is cancelled, the fd is released on all replicas, but only after the outstanding
+        replies have arrived. `since` gives the membership epoch and the fences at the time the open was sent, if that
+        was earlier.
+        """
         afr = self._afr
         generation, fences = since or (afr.copies.generation, dict(afr.laggards.fences))
         try:
@@ -200,26 +213,28 @@ class OpenFiles:
         return reply
 
     def _is_open(self, fd: Fd, slot: OpenFd, gfid: Gfid = NULL_GFID) -> None:
-        """`gfid`: of a new file, as its fd does not have it yet."""
+        """Register an open fd. `gfid` is given for a new file, whose fd does not have it yet."""
         fd.slots[self._afr], slot.were_away = slot, slot.missing
         self._pinned[fd] = fd.gfid if gfid == NULL_GFID else gfid
         self._afr.copies.inodes.pin(self._pinned[fd])
 
     async def _open_on_all(self, fd: Fd, fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> list[Outcome[R]]:
-        """Wind a fop that opens `fd` to every child that is up. Laggards count as out of reach."""
+        """Send a fop that opens `fd` to every online replica. Stragglers count as unreachable."""
         answers = wind(self._afr.copies.children_up(), fop, *args, **kwargs)
         self._answers[fd] = answers
         return await self._afr.laggards.gather(answers, frozenset(self._afr.copies.up))
 
     def expect_late(self, fd: Fd, children: Collection[int]) -> None:
-        """These children are fenced, and may still open the fd."""
+        """Record fenced replicas that may still open the fd."""
         if children:
             self._opened_late.setdefault(fd, set()).update(children)
 
     async def _give_back(self, fd: Fd, answers: Answers[Any] | None) -> None:
-        """Close the fd after its caller was cancelled. First wait for the answers to the open, or for the change that
-        creates the file. It is not known which unfinished change that is, so all are waited for: they are few and
-        short."""
+        """Release an fd after its caller was cancelled.
+
+        First wait for the replies to the open, or for the change that creates the file. It is not known which
+        background change that is, so all are awaited; they are few and short.
+        """
         try:
             if answers is not None:
                 await answers.all()
@@ -234,10 +249,10 @@ class OpenFiles:
         for child in sorted(self._opened_late.pop(fd, ())):
             self._afr.laggards.release(child, fd)
 
-    # --- children that go and come -----------------------------------------------------------------------------------
+    # --- child events ------------------------------------------------------------------------------------------------
 
     def went(self, child: int) -> None:
-        """A child is gone. When it is back, it may not have the files that were open there."""
+        """Mark open files as uncertain on a replica that disconnected, since it may return without them."""
         for fd in self._pinned:
             slot: OpenFd = fd.slots.get(self._afr, ANONYMOUS)
             if slot is not ANONYMOUS and not slot.flags & os.O_DIRECTORY:
@@ -245,9 +260,11 @@ class OpenFiles:
                 slot.were_away |= {child}
 
     def opened_for(self, fd: Fd, access: int) -> OpenFd:
-        """What is known of the fd. EBADF: it was not opened for this `access`. The children cannot check that: where
-        the fd is not open, they let it do everything. EBADFD: a lock that was taken through it is lost. EIO: see
-        `in_conflict`."""
+        """Return the fd's state after checking that it may be used for `access`.
+
+        Raise EBADF if it was not opened for that access. The replicas cannot check this, because they allow everything
+        where the fd is not open. Raise EBADFD if one of its locks was lost, and EIO as described in `in_conflict`.
+        """
         afr = self._afr
         slot: OpenFd = fd.slots.get(afr, ANONYMOUS)
         if slot.flags & os.O_ACCMODE not in (access, os.O_RDWR):
@@ -259,13 +276,13 @@ class OpenFiles:
         return slot
 
     def refuse_other_version(self, fd: Fd) -> None:
-        """EIO: see `in_conflict`."""
+        """Raise EIO if the fd's caller may have seen a losing version (see `in_conflict`)."""
         if fd.slots.get(self._afr, ANONYMOUS).of_other_version:
             why = "the copies differed while it was open; open it again, and if that fails"
             raise CopiesDiffer(self._afr.name, why)
 
     def refuse_lost(self, fd: Fd) -> None:
-        """EBADFD: a lock that was taken through this fd is lost."""
+        """Raise EBADFD if a lock taken through this fd was lost."""
         afr = self._afr
         slot: OpenFd = fd.slots.get(afr, ANONYMOUS)
         if slot.lost:
@@ -274,25 +291,28 @@ class OpenFiles:
             )
 
     async def usable(self, fd: Fd, access: int) -> None:
-        """Before a read or write: check the access mode, and open the fd wherever it is missing."""
+        """Prepare for a read or write: check the access mode and reopen the fd wherever it is missing."""
         self.opened_for(fd, access)
         await self.caught_up(fd)
 
     async def caught_up(self, fd: Fd) -> None:
-        """Before a fop that needs no access mode: open the fd wherever it is missing. EBADFD if a lock is lost."""
+        """Reopen the fd wherever it is missing, without an access check. Raise EBADFD if a lock was lost."""
         await self.followed(fd)
         self.refuse_lost(fd)
 
     async def followed(self, fd: Fd) -> None:
-        """Before a fop that is allowed although a lock is lost: open the fd wherever it is missing."""
+        """Reopen the fd wherever it is missing, for a fop that is allowed even after a lock was lost."""
         afr = self._afr
         slot: OpenFd = fd.slots.get(afr, ANONYMOUS)
         if slot.missing and not slot.lost:
             await self.follow(fd, slot)
 
     async def follow(self, fd: Fd, slot: OpenFd, again: bool = False) -> None:
-        """Open the fd on the children that are up and do not have it open. This is tried once after each coming or
-        going of a child, and whenever `again` asks for it. If the caller is cancelled, the graph finishes the work."""
+        """Open the fd on the online replicas that lack it.
+
+        This is attempted once per membership epoch, and whenever `again` is true. If the caller is cancelled, a task of
+        the graph finishes the work.
+        """
         afr = self._afr
         if slot.following is None and (again or slot.generation != afr.copies.generation):
             slot.generation = afr.copies.generation
@@ -301,7 +321,7 @@ class OpenFiles:
             await slot.following
 
     async def _reopen(self, fd: Fd, slot: OpenFd) -> None:
-        """Open the fd where it is missing, and take its locks there once more."""
+        """Open the fd where it is missing, and reacquire its locks there."""
         afr = self._afr
         since = list(afr.copies.departures)
         try:
@@ -312,14 +332,16 @@ class OpenFiles:
             slot.unsure &= slot.missing
         finally:
             slot.following = None
-        if fd.slots.get(afr) is not slot:  # the caller has closed it meanwhile
+        if fd.slots.get(afr) is not slot:  # the caller closed it meanwhile
             for node in afr.children:
                 node.release(fd)
             self.released(fd)
 
     async def _open_where_missing(self, fd: Fd, slot: OpenFd) -> frozenset[int]:
-        """Returns the children that are up and have the fd open now, of those where it was missing. The children that
-        had it open count as having answered, so a laggard among the others is not waited for."""
+        """Open the fd on the online replicas where it is missing, and return those that now have it open.
+
+        Replicas that already had it open count as having replied, so a straggler among the others is not waited for.
+        """
         afr = self._afr
         wanted = slot.missing & afr.copies.up
         good, others = afr.copies.known_readable(fd.gfid) or frozenset(afr.copies.up), afr.copies.up - wanted
@@ -348,29 +370,31 @@ class OpenFiles:
     def _children(self, children: Collection[int]) -> list[Translator]:
         return [self._afr.children[child] for child in sorted(children)]
 
-    # --- conflicts ---------------------------------------------------------------------------------------------------
+    # --- split-brain -------------------------------------------------------------------------------------------------
 
     def in_conflict(self, gfid: Gfid) -> None:
-        """The bytes of a file differ. A caller that has had it open without a copy knows one version, and must not go
-        on with the other: it would write its cached pages into that. This cannot wait for the decision, as another
-        program may take it."""
+        """Fail the fds of a file in data split-brain that were open while a replica was offline.
+
+        Such a caller knows one version and must not continue on the other, into which it would write its cached pages.
+        This cannot wait for the resolution, which another client may perform.
+        """
         for slot in self._slots_of(gfid):
             slot.of_other_version = slot.of_other_version or bool(slot.were_away)
 
     def decided(self, gfid: Gfid, right: frozenset[int]) -> None:
-        """The version of these copies has won. Only callers that have never seen another one go on."""
+        """Record that the version on `right` has won. Only fds that never saw another version stay usable."""
         everyone = frozenset(range(len(self._afr.children)))
         for slot in self._slots_of(gfid):
             if not everyone - slot.were_away <= right:
-                slot.were_away = everyone  # no later decision makes good what it has seen
+                slot.were_away = everyone  # no later resolution can undo what it has seen
             slot.of_other_version = slot.were_away == everyone
 
     def is_written(self, gfid: Gfid) -> bool:
-        """Has a caller the file open for writing?"""
+        """Return whether any caller has the file open for writing."""
         return any(slot.flags & os.O_ACCMODE != os.O_RDONLY for slot in self._slots_of(gfid))
 
     def stop_writers(self, gfid: Gfid) -> None:
-        """A copy of the file is about to take its name. What callers wrote from now on would be missing there."""
+        """Fail the file's writable fds, because a copy is about to take its name and would miss their later writes."""
         for slot in self._slots_of(gfid):
             if slot.flags & os.O_ACCMODE != os.O_RDONLY:
                 slot.of_other_version, slot.were_away = True, frozenset(range(len(self._afr.children)))
