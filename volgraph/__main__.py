@@ -1,4 +1,4 @@
-"""`python -m volgraph` is `volgraph`."""
+"""The entry point for `python -m volgraph`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""What a person should do about a mirror, or about a volume of a cluster, as its node tells it."""
+"""Advice for the operator about mirrors and GlusterFS volumes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NO_SUCH_KEY = "user.volgraph-nothing"
 
 
 async def advice(graph: Graph) -> dict[str, str]:
-    """By the name of each node that has advice, and gives it in time."""
+    """Collect advice by node name. Nodes that have none, or do not reply in time, are omitted."""
     if (owner := owner_of(graph)) is not None:
         return await owner.advice()
     from volgraph.translators.cluster.afr import Afr
@@ -40,7 +40,7 @@ async def advice(graph: Graph) -> dict[str, str]:
 
 
 async def advice_of_mirror(afr: Afr) -> str:
-    """About its children."""
+    """Return advice about a mirror's children, or ""."""
     from volgraph.translators.cluster.afr.children.advice import advice
     from volgraph.translators.cluster.afr.children.strangers import which_to_keep
 
@@ -48,8 +48,10 @@ async def advice_of_mirror(afr: Afr) -> str:
 
 
 async def advice_of_cluster(watch: Translator) -> str:
-    """Whether an administrator has made the volume read-only. Bricks of GlusterFS tell that only to who changes
-    something. To remove an attribute that is not there changes nothing."""
+    """Return advice if an administrator has made the GlusterFS volume read-only, otherwise "".
+
+    GlusterFS bricks reveal this only by refusing a change, so this removes an xattr that does not exist.
+    """
     from volgraph.translators.protocol.spec_watch import SpecWatch
 
     assert isinstance(watch, SpecWatch)

@@ -1,4 +1,4 @@
-"""Methods of async objects, called from threads without an event loop."""
+"""Descriptors that expose async methods to threads without an event loop."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ A = TypeVar("A", contravariant=True)
 
 
 class Blocking:
-    """An async object, as programs without an event loop see it."""
+    """The base class of blocking wrappers around an async object."""
 
     _wrapped: Any
 
     def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call an async function on the event loop of the object, and return its result."""
+        """Run an async function on the object's event loop, and return its result."""
         raise NotImplementedError
 
 
 class blocking(Generic[A, P, R]):
-    """A method that calls `method` of the async object and waits for it."""
+    """A method that calls `method` on the wrapped object and waits for the result."""
 
     def __init__(self, method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> None:
         self._method = method
@@ -37,11 +37,11 @@ class blocking(Generic[A, P, R]):
 
 
 class _Leaving(Exception):
-    """Carries a `SystemExit` or `KeyboardInterrupt` of a callback. Raised on the event loop, these would end it."""
+    """Stands in for a callback's `SystemExit` or `KeyboardInterrupt`, which would stop the event loop."""
 
 
 class calling_back(blocking[A, P, R]):
-    """The same for a method that takes callbacks. One that calls `sys.exit` ends this call, and not the volume."""
+    """Like `blocking`, for a method that takes callbacks. A `sys.exit` in one aborts the call, not the volume."""
 
     def __get__(self, owner: Blocking, kind: type | None = None) -> Callable[P, R]:
         waiting: Callable[..., R] = super().__get__(owner, kind)
@@ -77,7 +77,7 @@ def _guarded(leaving: list[BaseException], argument: object) -> object:
 
 
 class Steps(Iterator[R]):
-    """An iterator that `with` closes, as that of `os.scandir`."""
+    """An iterator that is also a closing context manager, like the result of `os.scandir`."""
 
     def __init__(self, steps: Generator[R, None, None]) -> None:
         self._steps = steps
@@ -97,7 +97,7 @@ class Steps(Iterator[R]):
 
 
 class iterating(Generic[A, P, R]):
-    """An iterator that waits for each step of the async generator `method`."""
+    """A method that turns the async generator `method` into a blocking iterator."""
 
     def __init__(self, method: Callable[Concatenate[A, P], AsyncIterator[R]]) -> None:
         self._method = method
@@ -109,7 +109,8 @@ class iterating(Generic[A, P, R]):
             async def step() -> R | None:
                 value = await anext(steps[0], None)
                 if value is None:
-                    # Forget them here. asyncio runs code then, in which an interrupt of the other thread would be lost.
+                    # Drop the generator on the loop. Its finalizer runs Python code, which in the other thread could
+                    # swallow a KeyboardInterrupt.
                     steps.clear()
                 return value
 
@@ -124,7 +125,7 @@ class iterating(Generic[A, P, R]):
 
 
 class entering(Generic[A, P, R]):
-    """`with` for the async context manager that `method` makes."""
+    """A method that turns the async context manager from `method` into a blocking one."""
 
     def __init__(self, method: Callable[Concatenate[A, P], AbstractAsyncContextManager[R]]) -> None:
         self._method = method

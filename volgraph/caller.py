@@ -1,4 +1,4 @@
-"""The client that an opened volume is: the identity of its calls, and how it winds a fop."""
+"""The client side of an open volume: the identity of its calls, and how it winds fops."""
 
 from __future__ import annotations
 
@@ -39,45 +39,47 @@ SECONDS_BEFORE_YIELD = 500e-6
 
 
 def what_is_down(graph: Graph) -> str:
-    """The nodes that are down, each with its reason; "" if none is."""
+    """List the nodes that are down, with their reasons, or return ""."""
     down = [node for node in graph.nodes if node.state is State.DOWN and _tells_why(node)]
     return "; ".join(f"{node.name}: {node.down_reason or 'down'}" for node in down)
 
 
 def _tells_why(node: Translator) -> bool:
-    """Whether the reason of a node that is down is not just that all below it is. If a part of that is up, the node
-    says why this is not enough: that copy may be an old one."""
+    """Return whether a down node's reason says more than that its children are down.
+
+    If some child is up, the node explains why that is not enough, for example because that replica may be stale.
+    """
     states = {below.state for below in node.below}
     return State.DOWN not in states or State.UP in states
 
 
 @define(eq=False)
 class Caller:
-    """One client of a graph. Bricks release the locks and fds of one client together.
+    """One client of a graph. Bricks release all locks and fds of a client together.
 
-    A local brick answers without yielding to the event loop. So `wind` yields after 64 fops or 500 us, or other tasks
-    would never run.
+    A local brick replies without yielding to the event loop, so `wind` yields after 64 fops or 500 us to keep other
+    tasks from starving.
     """
 
     graph: Graph
     umask: int
     label: str = ""
-    """Errors name `label:path`; without a label they name the path alone."""
+    """If set, errors name paths as `label:path`."""
     client: str = field(init=False)
     call: Call = field(init=False)
     waits_for_others: bool = field(init=False)
-    """Another process answers some of the fops, and each answer takes its time."""
+    """Some fops go to another process, and so have latency."""
     waits_always: bool = field(init=False)
-    """Other processes answer all of them. Then other tasks run while a fop waits."""
+    """All fops go to other processes, so other tasks run during each of them."""
     files: dict[Fd, ref[File]] = field(init=False, factory=dict)
-    """The open files. Python calls `forget` if it collects one of them."""
+    """The open files. `forget` is called when one is garbage-collected."""
     forgotten: deque[tuple[Call, Fd]] = field(init=False, factory=deque)
-    """The fds of files that Python collected before they were closed, each with the call that owns its locks."""
+    """The fds of files that were collected while open, each with the call that owns its locks."""
     _fops: int = field(init=False, default=0)
     _yield_at: float = field(init=False, default=0.0)
     _now: Callable[[], float] = field(init=False)
     checkpoint: Callable[[], Awaitable[None]] = field(init=False)
-    """Lets other tasks run. anyio would find out each time which loop this is."""
+    """Yields to other tasks. It is chosen once, because anyio would detect the event loop on every call."""
     _ended: str = field(init=False, default="")
     _thread: int = field(init=False, factory=get_ident)
     """The thread of the event loop."""
@@ -90,22 +92,25 @@ class Caller:
         self.waits_always = all(node.remote or node.below for node in self.graph.nodes)
         self.client = f"volume-{random.getrandbits(64):016x}"
         self.call = Call(os.geteuid(), os.getegid(), tuple(os.getgroups()), os.getpid(), self.new_owner(), self.client)
-        self.call.attributes = False  # no method here reads those from before and after a change
+        self.call.attributes = False  # no method here needs pre-op or post-op attributes
 
     @property
     def top(self) -> Translator:
         return self.graph.top
 
     def named(self, path: StrPath) -> str | bytes:
-        """How errors name a path of this volume."""
+        """Return a path as errors should name it."""
         return f"{self.label}:{os.fsdecode(path)}" if self.label else os.fspath(path)
 
     def explained(self, error: OSError) -> OSError:
-        """The same error, with the reason and what helps: for ENOTCONN the nodes that are down, for copies that differ
-        the command that lists them, and for EROFS the program that has the whole volume."""
+        """Add the cause and a hint to an error, and return it.
+
+        ENOTCONN gets the nodes that are down, `CopiesDiffer` the command that lists the conflict, and EROFS the process
+        that has the whole volume open.
+        """
         with_errno(error)
         if error.errno == errno.ENOTCONN and self._ended:
-            error.strerror = self._ended  # whatever the call was doing when another thread closed the volume
+            error.strerror = self._ended  # another thread may have closed the volume in mid-call
         if isinstance(error, CopiesDiffer) and error.strerror == os.strerror(errno.EIO):
             error.strerror = f"{error.strerror} ({error.why}: {self.spec.command('heal', '--info')})"
         if error.errno == errno.EROFS and error.strerror == os.strerror(errno.EROFS):
@@ -123,15 +128,15 @@ class Caller:
 
     @property
     def volume_name(self) -> str:
-        """The file of the spec; where there is none, the top volume."""
+        """The label, else the spec's file name, else the name of the top volume."""
         return self.label or spec_file(self.graph) or self.top.name
 
     def new_owner(self) -> bytes:
-        """A random lock owner, different from every other."""
+        """Return a new random lock owner."""
         return self.graph.seams.random.getrandbits(64).to_bytes(8, "big")
 
     def making(self, xdata: Xdata = NO_XDATA) -> Call:
-        """The call of a fop that makes an object, or that may find one without a gfid: it has the gfid to be given."""
+        """Return a call with a new `gfid-req`, for a fop that creates an object or may find one without a gfid."""
         return self.call.with_xdata({"gfid-req": self.graph.seams.new_gfid(), **xdata})
 
     async def wind(self, fop: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
@@ -141,7 +146,7 @@ class Caller:
         return await fop(*args, **kwargs)
 
     def owes_a_yield(self) -> bool:
-        """Counts one more call of the top node. True: other tasks must run before it, or it is refused."""
+        """Count one fop. Return True if the caller must first await `yield_now`, which may also reject the call."""
         self._fops += 1
         if self._fops >= FOPS_BEFORE_YIELD or get_ident() != self._thread:
             return True
@@ -150,7 +155,7 @@ class Caller:
     async def yield_now(self) -> None:
         if self._ended:
             raise OSError(errno.ENOTCONN, self._ended)
-        if get_ident() != self._thread:  # its answer would wake a task of the wrong loop, or none
+        if get_ident() != self._thread:  # the reply would wake a task on the wrong loop, or none
             raise OSError(errno.EDEADLK, OTHER_LOOP)
         await self.checkpoint()
         if self.graph.top.state is State.DOWN:
@@ -158,7 +163,7 @@ class Caller:
         self._fops, self._yield_at = 0, self._now() + SECONDS_BEFORE_YIELD
 
     async def look_for_disks(self) -> None:
-        """Use the disks that are back since they were last looked at."""
+        """Check for disks that have come back, and start using them."""
         from volgraph.translators.storage.posix import Posix
 
         bricks = self.graph.find(Posix)
@@ -168,15 +173,16 @@ class Caller:
                     looking.start_soon(brick.look_again)
 
     def end(self, why: str) -> None:
-        """From now on each fop is refused with this sentence (ENOTCONN)."""
+        """Make every later fop fail with ENOTCONN and this message."""
         self._ended = why
-        self._fops = FOPS_BEFORE_YIELD  # the sentence is looked for only at a yield, so that the check costs nothing
+        # force a yield: only `yield_now` checks `_ended`, which keeps the fast path free
+        self._fops = FOPS_BEFORE_YIELD
 
     async def wind_open(self, fd: Fd, fop: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
-        """`wind` a fop that opens `fd`. If the fop fails, or the caller is cancelled, nothing stays open.
+        """Wind a fop that opens `fd`. If it fails, or the caller is cancelled, nothing stays open.
 
-        A cancelled fop still runs to its end, and only then the fd is released. Otherwise a brick could open the file
-        after the release, and it would stay open.
+        A cancelled fop runs to completion before the fd is released. Otherwise a brick could open the file after the
+        release and leak it.
         """
         if self.forgotten:
             self.release_forgotten()
@@ -196,13 +202,13 @@ class Caller:
             raise
 
     def forget(self, call: Call, fd: Fd, name: StrPath, _: ref[File]) -> None:
-        """Python has collected an open file. This may run in any thread: the volume releases the fd."""
+        """Queue the fd of a garbage-collected file for release by the volume. This may run in any thread."""
         if self.files.pop(fd, None) is not None:
             self.forgotten.append((call, fd))
             warnings.warn(f"unclosed <open File {name!r}>", ResourceWarning, stacklevel=1)
 
     def release_forgotten(self) -> None:
-        """Release each forgotten fd, after a flush that ends its locks."""
+        """Release each leaked fd, after a flush that drops its locks."""
         while self.forgotten:
             self.graph.tasks.start(self._flush_and_release(*self.forgotten.popleft()))
 
@@ -215,8 +221,11 @@ class Caller:
 
 
 def process_umask() -> int:
-    """The umask of this process. The kernel is asked first: `os.umask` tells it only by setting another one, which
-    other threads would use meanwhile."""
+    """Return the process's umask.
+
+    It is read from /proc if possible, because `os.umask` has to set another value, which other threads would use in the
+    meantime.
+    """
     with suppress(OSError, ValueError), open("/proc/self/status", "rb") as status:
         for line in status:
             if line.startswith(b"Umask:"):
@@ -227,5 +236,5 @@ def process_umask() -> int:
 
 
 def is_mode(mode: int) -> bool:
-    """Is the number a mode for the kernel, an int of 32 bits? `os` raises OverflowError for others."""
+    """Return whether a mode fits a 32-bit int. `os` raises OverflowError otherwise."""
     return -(1 << 31) <= mode < 1 << 31

@@ -1,4 +1,4 @@
-"""`volgraph.connect`, and its twins for programs without an event loop."""
+"""`volgraph.connect`, and the blocking variants `connect_sync` and `open_sync`."""
 
 from __future__ import annotations
 
@@ -32,12 +32,15 @@ async def connect(
     dialect: Dialect = "modern",
     seams: Seams | None = None,
 ) -> Volume:
-    """`open` without a `with`: `vol = await volgraph.connect("mirror.vol")`, and at the end `await vol.aclose()`.
+    """Open a volume without a context manager: `vol = await volgraph.connect("mirror.vol")`.
 
-    For notebooks, web servers and REPLs: any task of the loop may close the volume. If none does, it is closed when the
-    loop ends. A second `connect` to the same local disks shares them with the first.
+    This suits notebooks, web servers and REPLs, because any task on the loop may close the volume with `await
+    vol.aclose()`. Otherwise it is closed when the loop ends. A second `connect` on the same loop with the same spec
+    shares the first one's local bricks, unless `seams` is given.
+
+    The arguments and errors are those of `open`.
     """
-    unused = None  # a graph that has waited for another one to close: its translators cannot be linked again
+    unused = None  # kept while another graph closes, since translators cannot be linked twice
     while True:
         graph = unused or graph_in_use(source) or await linked(source, top, wait, params, types, dialect, seams)
         keeper = Keeper.of(graph, seconds(wait), shared=seams is None)
@@ -56,9 +59,13 @@ def connect_sync(
     dialect: Dialect = "modern",
     seams: Seams | None = None,
 ) -> VolumeSync:
-    """`connect` for programs without an event loop: `vol = volgraph.connect_sync("mirror.vol")`, and `vol.close()`.
+    """Open a volume for blocking use: `vol = volgraph.connect_sync("mirror.vol")`.
 
-    The loop runs in a thread of its own. What is not closed is closed when the process ends.
+    The event loop runs in its own thread. Close the volume with `vol.close()`; otherwise it is closed when the process
+    exits. A second `connect_sync` from any thread with the same spec shares the first one's local bricks, unless
+    `seams` is given.
+
+    The arguments and errors are those of `open`.
     """
     unused = None
     while True:
@@ -80,7 +87,7 @@ def connect_sync(
 
 
 class OpenedSync(AbstractContextManager[VolumeSync]):
-    """What `open_sync` returns. A program that takes it for the volume is told what to write."""
+    """The context manager that `open_sync` returns. Using it as the volume raises an error with a hint."""
 
     def __init__(self, opening: Callable[[], VolumeSync]) -> None:
         self._opening = opening
@@ -107,7 +114,10 @@ def open_sync(
     dialect: Dialect = "modern",
     seams: Seams | None = None,
 ) -> OpenedSync:
-    """`open` for programs without an event loop. The loop runs in a thread of its own."""
+    """Open a volume for blocking use, as a context manager: `with volgraph.open_sync("mirror.vol") as vol`.
+
+    The event loop runs in its own thread. The arguments and errors are those of `open`.
+    """
     return OpenedSync(lambda: connect_sync(source, top, wait, params, types, dialect, seams))
 
 
@@ -116,7 +126,7 @@ _volumes: WeakSet[VolumeSync] = WeakSet()
 
 @atexit.register
 def _close_all() -> None:
-    """Close what the program has left open. Buffers are written, and bricks know that their owner ended cleanly."""
+    """Close the volumes still open at exit, so that buffers are flushed and bricks record a clean shutdown."""
     for volume in list(_volumes):
         try:
             volume.close()

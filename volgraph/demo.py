@@ -1,8 +1,8 @@
-"""`volgraph demo`: a mirror of a local directory and one that another process serves.
+"""`volgraph demo`: a mirror of a local directory and one served by another process.
 
-The server is killed in the middle of a copy, and healed. Then a file is changed by hand on one disk, and the conflict
-is decided. Then `volgraph keep` looks after the mirror, while others use it. At the end the mirror is mounted, and a
-program works in it. Each line that says `ok` has been checked; the exit status is 1 if a check has failed.
+The demo kills the server during a copy and heals it, then edits a file out of band and resolves the conflict. Next
+`volgraph keep` maintains the mirror while others use it. Finally the mirror is mounted and a shell script writes to it.
+Each `ok` line is a real check; the exit status is 1 if any fails.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ LEFT_OUT = frozenset(("site-packages", "dist-packages", "test", "tests", "idle_t
 START_SECONDS = 30.0
 NAMES_SHOWN = 5
 DAYS = 100
-"""How many lines a program writes in the mounted mirror."""
+"""The number of lines written to the mounted mirror."""
 
 
 def say(text: str = "") -> None:
@@ -152,14 +152,14 @@ class Server:
 
 @attrs.define
 class Staying:
-    """A command that goes on until it is told to end. Its lines are shown as they are waited for."""
+    """A long-running command, whose output is shown as the demo waits for it."""
 
     process: anyio.abc.Process
     name: str
     _rest: bytes = b""
 
     async def until(self, text: str) -> None:
-        """Show all lines up to the first one with this text."""
+        """Print output up to and including the first line that contains `text`."""
         assert self.process.stdout is not None
         with anyio.fail_after(START_SECONDS):
             while True:
@@ -195,7 +195,7 @@ class Verdicts:
 
 
 async def demo(files_max: int = FILES_MAX) -> int:
-    """Run the demo in a temporary directory, which is removed afterwards. Returns the exit status."""
+    """Run the demo in a temporary directory, which is removed afterwards. Return the exit status."""
     folder = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
     try:
         return await _demo(folder, files_max)
@@ -271,7 +271,7 @@ async def _lose_and_heal(volume: Volume, folder: Path, server: Server, verdicts:
 
 
 async def _keep(folder: Path, server: Server, verdicts: Verdicts) -> None:
-    """Three programs use the mirror at once: one keeps it, one watches it, and this one writes."""
+    """Use the mirror from three processes: one keeps it, one watches it, and this one writes."""
     step("From here on a process looks after the mirror, and another one watches")
     async with (
         _staying(folder, server.port, "keep") as keeper,
@@ -295,7 +295,7 @@ async def _keep(folder: Path, server: Server, verdicts: Verdicts) -> None:
 
 
 async def _mount(folder: Path, server: Server, verdicts: Verdicts) -> None:
-    """A program that knows nothing of volgraph writes a diary, while one brick goes and comes back."""
+    """Let a shell script write to a mount while one brick goes offline and comes back."""
     step("Every program can use the mirror as a directory")
     directory = folder / "photos"
     directory.mkdir()
@@ -342,12 +342,12 @@ async def _running(command: str, *words: str) -> AsyncIterator[Staying]:
         try:
             yield Staying(process, command)
         finally:
-            with suppress(ProcessLookupError):  # it has ended by itself
+            with suppress(ProcessLookupError):  # it has exited already
                 process.terminate()
 
 
 async def _by_hand(volume: Volume, folder: Path, path: str, verdicts: Verdicts) -> None:
-    """Change files on the disks, not through the volume, and decide the conflicts that follow."""
+    """Change files directly on the bricks, and resolve the resulting conflicts."""
     near, far = (folder / name / path.lstrip("/") for name in ("near", "far"))
     before = near.read_bytes()
 
@@ -390,7 +390,7 @@ async def _by_hand(volume: Volume, folder: Path, path: str, verdicts: Verdicts) 
 
 
 async def _unlike(volume: Volume, verdict: str) -> list[str]:
-    """Say how the volume is, and what to type."""
+    """Print the volume's health and next steps. Return a complaint if the verdict is not the expected one."""
     health = await volume.health(SPEC.name)
     say(f"   {health.sentence}")
     for command in health.commands:
@@ -412,7 +412,7 @@ def _lacking(path: Path, data: bytes) -> list[str]:
 
 
 async def _usable(volume: Volume, path: str) -> list[str]:
-    """A file in conflict must not be opened. Returns the ways in which it can be."""
+    """Return the ways in which a file in conflict fails to raise EIO."""
     done = []
     for mode in ("rb", "r+b"):
         try:
@@ -426,7 +426,7 @@ async def _usable(volume: Volume, path: str) -> list[str]:
 
 
 def _unlisted(report: HealReport, path: str, copies: Sequence[Path]) -> list[str]:
-    """The copies whose version is missing in the report, or has another size or time there than on disk."""
+    """Return the replicas whose version is missing from the report, or differs there in size or mtime."""
     listed = {
         (version.size, version.mtime_ns)
         for item in report.split_brain
@@ -481,7 +481,7 @@ async def change_library(volume: Volume, library: Path, chosen: list[Path]) -> N
 
 
 async def unreadable(volume: Volume, library: Path, goal: str, chosen: list[Path]) -> list[str]:
-    """Files that cannot be read, or that differ from what was copied."""
+    """Return the files that cannot be read or differ from their source."""
     wrong = []
     for path in chosen:
         if path.is_symlink():
@@ -507,8 +507,7 @@ async def wait_until_up(volume: Volume, name: str) -> None:
 
 
 def library_files(library: Path, files_max: int) -> list[Path]:
-    """Files of the standard library, without other packages, tests and caches. If there are more than `files_max`, they
-    are taken at equal distances."""
+    """Return standard library files, without packages, tests and caches, evenly sampled down to `files_max`."""
     found = list(_sources(library))
     count = min(files_max, len(found))
     return [found[number * len(found) // count] for number in range(count)]
@@ -524,7 +523,7 @@ def _sources(library: Path) -> Iterator[Path]:
 
 
 def differences(left: Path, right: Path) -> list[str]:
-    """The paths at which two bricks differ in name, type, mode, contents or symlink target."""
+    """Return the paths at which two bricks differ in name, type, mode, contents or symlink target."""
     a, b = _contents(left), _contents(right)
     found = []
     for path in sorted(a.keys() | b.keys()):
@@ -536,7 +535,7 @@ def differences(left: Path, right: Path) -> list[str]:
 
 
 def _contents(brick: Path) -> dict[str, tuple[int, str]]:
-    """Mode and contents of every object, by path. The records of the brick itself (.glusterfs) are left out."""
+    """Return the mode and contents of every object by path, excluding the brick's metadata in .glusterfs."""
     found: dict[str, tuple[int, str]] = {}
     for folder, folders, files in os.walk(brick):
         if Path(folder) == brick and ".glusterfs" in folders:

@@ -1,8 +1,8 @@
-"""`volgraph demo --gluster`: a volume of a real GlusterFS, opened by its name.
+"""`volgraph demo --gluster`: a real GlusterFS volume, opened by name.
 
-This machine becomes a small cluster: a glusterd of its own on a loopback address, and a volume over six bricks. Files
-are written without any library of GlusterFS, one brick dies, and a real GlusterFS mount reads what was written
-meanwhile. Each line that says `ok` has been checked; the exit status is 1 if a check has failed.
+The demo starts a private glusterd on a loopback address and creates a volume over six bricks. It writes files without
+any GlusterFS library, kills a brick, and reads what was written through a real GlusterFS mount. Each `ok` line is a
+real check; the exit status is 1 if any fails.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from xml.etree import ElementTree
 from .demo import NAMES_SHOWN, Verdicts, say, step
 
 PORT = 24007
-"""glusterd's own. Bricks find it at no other."""
+"""glusterd's standard port. Bricks cannot find it on any other."""
 LOGS = Path("/var/log/glusterfs/bricks")
-"""Bricks write their logs here, whatever glusterd was told."""
+"""Bricks log here regardless of glusterd's configuration."""
 PROGRAMS = ("glusterd", "gluster", "glusterfs")
 PATIENCE = 30.0
 BRICKS = 6
@@ -61,9 +61,9 @@ end-volume
 
 
 def demo_gluster() -> int:
-    """Run the demo in a temporary directory, which is removed afterwards. Returns the exit status.
+    """Run the demo in a temporary directory, which is removed afterwards. Return the exit status.
 
-    ENOENT: GlusterFS is not installed. EPERM: not root.
+    Raise ENOENT if GlusterFS is not installed, and EPERM unless run as root.
     """
     missing = [name for name in PROGRAMS if shutil.which(name) is None]
     if missing:
@@ -72,7 +72,7 @@ def demo_gluster() -> int:
         )
     if os.geteuid():
         raise OSError(errno.EPERM, "GlusterFS runs as root only: sudo volgraph demo --gluster")
-    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # then the cluster still ends in order
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that the cluster is still shut down
     folder = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
     say(ABOUT)
     verdicts = Verdicts()
@@ -89,14 +89,14 @@ def demo_gluster() -> int:
 
 
 class Cluster:
-    """A glusterd and its socket for commands."""
+    """A glusterd and its CLI socket."""
 
     def __init__(self, folder: Path, host: str) -> None:
         self.folder = folder
         self.host = host
 
     def gluster(self, *words: str) -> str:
-        """What the command of that name says."""
+        """Run the `gluster` CLI and return its output."""
         command = [
             "gluster",
             "--mode=script",
@@ -108,7 +108,7 @@ class Cluster:
 
 @contextmanager
 def running_cluster(folder: Path) -> Iterator[Cluster]:
-    """A cluster of this machine alone. At the end all its programs are gone."""
+    """Run a single-node cluster, and stop all its processes on exit."""
     cluster = Cluster(folder, free_address())
     for name in ("state", "run"):
         (folder / name).mkdir()
@@ -123,7 +123,7 @@ def running_cluster(folder: Path) -> Iterator[Cluster]:
     finally:
         with suppress(OSError):
             for name in cluster.gluster("volume", "list").split():
-                cluster.gluster("volume", "stop", name, "force")  # ends the bricks
+                cluster.gluster("volume", "stop", name, "force")  # stops the bricks
         daemon.terminate()
         daemon.wait(PATIENCE)
         for log in LOGS.glob(str(folder).strip("/").replace("/", "-") + "*"):
@@ -200,14 +200,14 @@ class Scenes:
             typed(["umount", "-l", there], self._folder)
 
     def _bricks_up(self) -> dict[str, int]:
-        """The processes of the bricks, by directory."""
+        """Return the pids of the running bricks, by directory."""
         told = ElementTree.fromstring(self._cluster.gluster("volume", "status", "photos", "--xml"))
         up = [node for node in told.iter("node") if node.findtext("status") == "1"]
         found = {node.findtext("path") or "": int(node.findtext("pid") or 0) for node in up}
         return {path: pid for path, pid in found.items() if path.startswith("/")}
 
     def _volgraph(self, *words: str) -> str:
-        """Run a command as a person types it, and show what it says."""
+        """Run a volgraph command and show its output."""
         say(f"   $ volgraph {' '.join(words)}")
         out = typed([sys.executable, "-m", "volgraph", *words], self._folder)
         for line in filter(None, out.splitlines()[:NAMES_SHOWN]):
@@ -216,7 +216,7 @@ class Scenes:
 
 
 def typed(command: Sequence[str | Path], folder: Path) -> str:
-    """The output of a command. OSError with its words if it fails."""
+    """Run a command and return its output. If it fails, raise OSError with its message."""
     ran = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=PATIENCE * 2)
     if ran.returncode:
         raise OSError(errno.EIO, (ran.stderr or ran.stdout).strip(), str(command[0]))
@@ -231,7 +231,7 @@ def answers(path: Path) -> bool:
 
 
 def free_address() -> str:
-    """A loopback address on which nothing uses glusterd's port. glusterd refuses bricks on 127.0.0.1."""
+    """Return a loopback address on which glusterd's port is free. glusterd refuses bricks on 127.0.0.1."""
     for _ in range(100):
         host = f"127.{random.randint(64, 127)}.{random.randint(1, 254)}.{random.randint(1, 254)}"
         with socket.socket() as probe, suppress(OSError):
@@ -241,7 +241,7 @@ def free_address() -> str:
 
 
 def wait_until(ready: Callable[[], bool], what: str) -> None:
-    """Other programs send no event."""
+    """Poll until `ready` returns true, since the other processes send no events."""
     deadline = time.monotonic() + PATIENCE
     while not ready():
         if time.monotonic() > deadline:

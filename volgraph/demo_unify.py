@@ -1,8 +1,8 @@
-"""`volgraph demo --unify`: three disks become one tree.
+"""`volgraph demo --unify`: three disks as one tree.
 
-One of them is full of files from before. Another one goes away and comes back, and is then emptied while a program
-writes. At the end a mirror gets all pictures. The commands are those that a person types. Each line that says `ok` has
-been checked; the exit status is 1 if a check has failed.
+One disk already has files. Another goes offline, comes back, and is drained while a client writes. Finally all pictures
+move to a mirror. The demo runs the same commands as a user would. Each `ok` line is a real check; the exit status is 1
+if any fails.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def spec(disks: Sequence[str], children: Sequence[str], *options: str) -> str:
 
 
 async def demo_unify() -> int:
-    """Run the demo in a temporary directory, which is removed afterwards. Returns the exit status."""
+    """Run the demo in a temporary directory, which is removed afterwards. Return the exit status."""
     folder = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
     try:
         return await Demo(folder).run()
@@ -62,7 +62,7 @@ class Demo:
         self._folder = folder
         self._verdicts = Verdicts()
         self._files: dict[str, bytes] = {}
-        """What the pool must hold."""
+        """The expected contents of the pool."""
 
     async def run(self) -> int:
         say(ABOUT)
@@ -155,14 +155,14 @@ class Demo:
             self._verdicts.check(f"{name} has every picture, and nothing else", sorted(pictures ^ self._on(name)))
         await self._check_files("every file is there")
 
-    # --- what they are made of ---------------------------------------------------------------------------------------
+    # --- helpers -----------------------------------------------------------------------------------------------------
 
     def _write_spec(self, text: str) -> None:
         self._spec = text
         (self._folder / "pool.vol").write_text(text)
 
     async def _volgraph(self, *words: str, shown: bool = True, fails: bool = False) -> str:
-        """Run a command as a person types it, and show what it says."""
+        """Run a volgraph command and show its output."""
         say(f"   $ volgraph {' '.join(words)}")
         command = [sys.executable, "-m", "volgraph", *words]
         ran = await anyio.run_process(command, cwd=self._folder, check=False)
@@ -175,7 +175,7 @@ class Demo:
         return out
 
     def _on(self, disk: str) -> set[str]:
-        """The files of a disk, by path."""
+        """Return the paths of the files on one disk."""
         root = self._folder / disk
         found = {path.relative_to(root) for path in root.rglob("*") if path.is_file()}
         return {str(path) for path in found if path.parts[0] != ".glusterfs"}

@@ -1,4 +1,4 @@
-"""Reading directories: names, and their attributes."""
+"""Directory listings, with and without attributes."""
 
 from __future__ import annotations
 
@@ -19,20 +19,23 @@ T = TypeVar("T")
 
 SLASH = ord("/")
 LOOKUPS_AT_ONCE = 64
-"""How many names are looked up at once if a network lies between. Local bricks answer one as fast as many."""
+"""The number of concurrent lookups over a network. Local bricks gain nothing from concurrency."""
 
 
 @define(eq=False)
 class OnlyKind(Iatt):
-    """Stands for attributes that cannot be told. All are 0, also the number of links."""
+    """A placeholder for unavailable attributes. Only the gfid and type are set; even the link count is 0."""
 
     why: int = errno.EIO
 
 
 @define(eq=False)
 class DirEntry(Generic[AnyStr]):
-    """One name of a directory, with its attributes at the time of the listing. As `os.DirEntry`, but it never follows a
-    symlink: use `Volume.stat` for that."""
+    """A directory entry from `Volume.scandir`, with its attributes at the time of the listing.
+
+    It is like `os.DirEntry`, but never follows a symlink: `follow_symlinks=True` on one raises ValueError. Use
+    `Volume.stat` for that.
+    """
 
     name: AnyStr
     path: AnyStr
@@ -40,7 +43,7 @@ class DirEntry(Generic[AnyStr]):
 
     @property
     def has_attributes(self) -> bool:
-        """False if only its kind is known: its disk is away or finds it damaged, or its name is in conflict."""
+        """False if only the file type is known, because its disk is offline or damaged, or it is in conflict."""
         return type(self.iatt) is not OnlyKind
 
     def is_dir(self, *, follow_symlinks: bool = False) -> bool:
@@ -58,7 +61,7 @@ class DirEntry(Generic[AnyStr]):
         return self.iatt.gfid.ino
 
     def stat(self, *, follow_symlinks: bool = False) -> os.stat_result:
-        """ENOTCONN: its disk is away."""
+        """Return the attributes from the listing. Raise ENOTCONN if the entry's disk is offline."""
         self._require_unfollowed(follow_symlinks)
         if type(self.iatt) is OnlyKind and self.iatt.why == errno.ENOTCONN:
             raise OSError(errno.ENOTCONN, "Its disk is away", self.path)
@@ -73,11 +76,11 @@ class DirEntry(Generic[AnyStr]):
 
 
 PREFERRED_BYTES = 128 * 1024
-"""`st_blksize`: programs read and write so much at once. As with GlusterFS, one call costs more than its bytes."""
+"""`st_blksize`, the I/O size that applications will use. It is large, as in GlusterFS: per-call cost dominates."""
 
 
 def stat_result(iatt: Iatt) -> os.stat_result:
-    """The attributes as `os.stat` returns them. The inode number is the lower half of the gfid; `st_dev` is 0."""
+    """Convert an iatt to an `os.stat_result`. The inode number is the lower half of the gfid; `st_dev` is 0."""
     st = iatt.st
     atime, mtime, ctime = st.st_atime_ns, st.st_mtime_ns, st.st_ctime_ns
     fields = (
@@ -90,7 +93,7 @@ def stat_result(iatt: Iatt) -> os.stat_result:
 
 @frozen
 class Listed(Generic[T]):
-    """The entries of a directory. If the listing broke off, `error` says why: the directory may have more."""
+    """The entries of a directory. If `error` is set, the listing broke off and may be incomplete."""
 
     entries: list[T]
     error: OSError | None = None
@@ -102,9 +105,9 @@ class Listed(Generic[T]):
 
 
 async def entries(caller: Caller, directory: Gfid) -> Listed[Entry]:
-    """The entries of a directory, in the order of the brick. ENOTDIR; EIO: a brick sent an impossible name.
+    """List a directory in the brick's order. Raise ENOTDIR, or EIO if a brick sends an invalid name.
 
-    Offsets are valid on one copy only. If that copy goes away during the listing (ENOTCONN), the listing starts again,
+    Offsets are valid on one replica only. If it goes offline during the listing (ENOTCONN), the listing is restarted
     once.
     """
     listed = await _entries(caller, directory)
@@ -143,11 +146,11 @@ def _checked(entry: Entry) -> Entry:
 
 
 async def with_attributes(caller: Caller, directory: Gfid) -> Listed[tuple[bytes, Iatt]]:
-    """Names and attributes of a directory.
+    """List a directory's names with their attributes.
 
-    A listing has no attributes for a name whose copies may differ, or for a new file that a brick has just found. Such
-    a name is looked up. If it is gone by then, it is left out. If it is in conflict, damaged, unusable or on an offline
-    disk, only its kind is known.
+    A listing lacks attributes for an entry whose replicas may differ, or for a file that a brick has just discovered.
+    Such entries are looked up, and omitted if they have vanished. For one that is in conflict, damaged, unusable or on
+    an offline disk, only the type is known.
     """
     listed, paths = await entries(caller, directory), Paths(caller)
     at_once = LOOKUPS_AT_ONCE if caller.waits_for_others else 1
@@ -163,7 +166,7 @@ async def with_attributes(caller: Caller, directory: Gfid) -> Listed[tuple[bytes
 
 
 async def _looked_up(paths: Paths, directory: Gfid, entry: Entry) -> Iatt | None:
-    """The attributes of an entry; None if it is gone."""
+    """Look up an entry's attributes. Return None if it has vanished."""
     try:
         return (await paths.child(directory, entry.name)).iatt
     except OSError as error:

@@ -1,4 +1,4 @@
-"""Errors name the path that the application gave. After ESTALE a call is tried again before the application gets it."""
+"""Error handling for `Volume`: naming the application's path, and retrying after ESTALE."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 StrPath: TypeAlias = str | bytes | os.PathLike[str] | os.PathLike[bytes]
-"""A path inside a volume, as `os` takes paths."""
+"""A path inside a volume, of any type that `os` accepts."""
 
 CLOSED = "the volume is closed: open it again"
 FORKED = "a volume cannot be used in a forked process: open one there"
@@ -28,12 +28,11 @@ OWN_CALLBACK = (
 
 
 TRIES_MAX = 10
-"""How often a call is tried that ends with ESTALE. If clients replace an object without pause, several tries in a row
-may end so."""
+"""The number of attempts on ESTALE. Several in a row can fail if other clients keep replacing the object."""
 
 
 class OfOneProcess:
-    """A volume or a file. It cannot be pickled, as it works only in the process that opened it."""
+    """A mixin that refuses pickling, for volumes and files, which work only in the process that opened them."""
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
@@ -43,13 +42,13 @@ class OfOneProcess:
 
 
 def retry_stale(method: Callable[P, Coroutine[Any, Any, R]], paths: int = 1) -> Callable[P, Coroutine[Any, Any, R]]:
-    """Decorates a method whose first argument is a path: its errors name the path, and after ESTALE it runs again.
+    """Decorate a method whose first argument is a path, so that it retries on ESTALE and its errors name the path.
 
-    ESTALE: another client removed the object between two steps (path -> gfid -> fop). The next run resolves the path
+    ESTALE means that another client removed the object between path resolution and the fop. The retry resolves the path
     again.
     """
 
-    signature = functools.cache(lambda: inspect.signature(method))  # asked for by the first error, and kept
+    signature = functools.cache(lambda: inspect.signature(method))  # computed on the first error
 
     @functools.wraps(method)
     async def run(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -68,16 +67,16 @@ def retry_stale(method: Callable[P, Coroutine[Any, Any, R]], paths: int = 1) -> 
 
 
 retry_stale_pair = functools.partial(retry_stale, paths=2)
-"""The same for a method that takes two paths: its errors name both."""
+"""`retry_stale` for a method that takes two paths. Its errors name both."""
 
 
 def at_path(error: OSError, name: str | bytes, other: str | bytes | None = None) -> OSError:
-    """The same error with the path that the application gave. The name that it had before becomes a note."""
+    """Set an error's file names to the application's paths, and return it. The previous name becomes a note."""
     if error.filename is not None and error.filename != name:
         error.add_note(f"from {error.filename}")
     error.filename = name
     if other is not None:
         error.filename2 = other
     elif error.filename2 is not None:
-        del error.filename2  # a path of the brick. If it were set to None, Python would print the None
+        del error.filename2  # a brick path; deleted, because Python would print a None
     return error

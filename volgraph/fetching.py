@@ -15,11 +15,11 @@ from .errors import at_path
 URL = re.compile(r"gluster://(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+)(?::([0-9]{1,5}))?/(.+?)/*", re.DOTALL)
 PORT = 24007
 AGAIN_SECONDS = 0.2
-"""How long a program waits that asks again for a server that has yet to start."""
+"""The interval between attempts to reach a server that has not started yet."""
 
 
 def address_of(url: str) -> tuple[str, int, str]:
-    """Host, port and id. EINVAL."""
+    """Parse a URL into host, port and volfile id. Raise EINVAL if it is malformed."""
     volume, has_path, _ = url.removeprefix(SCHEME).partition(":/")
     if has_path and "/" in volume:
         raise OSError(errno.EINVAL, f"This is a path in a volume. For the volume write {SCHEME}{volume}", url)
@@ -37,8 +37,11 @@ async def fetched(
     dialect: Dialect = "modern",
     seams: Seams | None = None,
 ) -> Spec:
-    """Fetch the spec, within `wait` seconds. OSError: EINVAL; the server cannot be reached; ENOENT: it has no such id;
-    ETIMEDOUT. SpecError: the spec is wrong, or uses a type that a fetched spec may not use."""
+    """Fetch a spec within `wait` seconds.
+
+    Raise EINVAL for a malformed URL, ENOENT for an unknown id, and ETIMEDOUT or another network error if the server is
+    unreachable. Raise `SpecError` if the spec is invalid or uses a type that fetched specs may not use.
+    """
     from volgraph.translators.protocol.attach import fetch_spec
     from volgraph.translators.protocol.glusterd_spec import complete, refuse_local_types
 
@@ -46,7 +49,7 @@ async def fetched(
     try:
         handed_out = await fetch_spec((seams or Seams()).network, host, key, port, wait)
     except OSError as error:
-        if error.errno is None:  # the host name is unknown: such an error has no errno
+        if error.errno is None:  # a failed name lookup has no errno
             error = fail(errno.EHOSTUNREACH)
         if error.errno == errno.ECONNREFUSED:
             error.strerror = f"Connection refused: neither glusterd nor volgraph serve listens at port {port} there"
@@ -70,7 +73,7 @@ async def fetched_when_started(
     dialect: Dialect = "modern",
     seams: Seams | None = None,
 ) -> Spec:
-    """As `fetched`, also from a server that has yet to start."""
+    """Like `fetched`, but retry while the server refuses connections."""
     clock = (seams or Seams()).clock
     until = clock.monotonic() + wait
     while True:
@@ -83,7 +86,7 @@ async def fetched_when_started(
 
 
 def _watch(spec: Spec, host: str, port: int, key: str) -> None:
-    """Put a node on top that hears of new bricks."""
+    """Add a top node that watches for new bricks."""
     from volgraph.translators.protocol.spec_watch import bricks_of
 
     name = f"{spec.top}-watched"

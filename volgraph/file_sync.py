@@ -1,4 +1,4 @@
-"""`FileSync`: an open file of a volume, as every library takes it that works with Python's own files."""
+"""`FileSync`: an open file of a volume, compatible with Python's own file objects."""
 
 from __future__ import annotations
 
@@ -26,42 +26,42 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 BUFFER_BYTES = 128 << 10
-"""The size of a buffer, unless `buffering` says another one."""
+"""The default buffer size."""
 LINE_BYTES = 4096
-"""How much an unbuffered file reads at once to find the end of a line."""
+"""How much an unbuffered file reads at a time to find the end of a line."""
 
 BufferedFile: TypeAlias = io.BufferedReader | io.BufferedWriter | io.BufferedRandom
 
 
 class Owner(Protocol):
-    """The volume of a file."""
+    """What a file needs from its volume."""
 
     def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
     def _later(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run it before the next call on the volume, or when the volume is closed."""
+        """Queue work to run before the next call on the volume, or when it is closed."""
 
     @property
     def _is_inherited(self) -> bool:
-        """Was this process forked from the one that opened the volume?"""
+        """Whether this process was forked from the one that opened the volume."""
 
 
 class Ended:
-    """Stands for a file that its program has closed."""
+    """Stands in for a file that the application has closed."""
 
     closed = True
 
 
 class FileSync(OfOneProcess, Blocking, io.RawIOBase):
-    """An open file: `with vol.open(path, mode) as file`, or `file.close()` by hand.
+    """A blocking, unbuffered binary file, as returned by `VolumeSync.open`. Close it, or use it in `with`.
 
-    It has no buffer: each call reads from a copy, or writes to all. For small pieces, and for lines, open the file with
-    `buffering=-1`.
+    Each call reads from one replica or writes to all. For small reads and writes, and for lines, open the file with
+    `buffering=-1`. The errors are those of `File`.
     """
 
     _wrapped: File
     _left_behind: list[tuple[int, bytes]] | None = None
-    """What a buffer still wrote when Python collected it: offsets and bytes."""
+    """The (offset, data) pairs that a buffer flushed while it was being garbage-collected."""
 
     def __init__(self, file: File, volume: Owner) -> None:
         self._wrapped = file
@@ -83,11 +83,14 @@ class FileSync(OfOneProcess, Blocking, io.RawIOBase):
         return str(self._wrapped._mode)
 
     closed = property(attrgetter("_seen.closed"))
-    """No function of Python: Ctrl-C would interrupt it there, and the buffers of `io` take any error of `closed` for a
-    yes. The program would get a ValueError, "write to closed file", and go on."""
+    """Deliberately not Python code, which Ctrl-C could interrupt.
+
+    The buffers of `io` treat any error from `closed` as true, so the application would get a ValueError ("write to
+    closed file") instead of the interrupt.
+    """
 
     def readable(self) -> bool:
-        self._wrapped._tell()  # ValueError: it is closed
+        self._wrapped._tell()  # raises ValueError if closed
         return self._wrapped._mode.readable
 
     def writable(self) -> bool:
@@ -101,23 +104,23 @@ class FileSync(OfOneProcess, Blocking, io.RawIOBase):
     # --- reading ---------------------------------------------------------------------------------------------------
 
     def read(self, size: int | None = -1) -> bytes:
-        """Read at most `size` bytes from the position on, or up to the end of the file."""
+        """Read up to `size` bytes from the current position. If `size` is negative or None, read to the end."""
         return self._wait(self._wrapped.read, size)
 
     def readall(self) -> bytes:
         return self.read()
 
     def readinto(self, buffer: WriteableBuffer) -> int:
-        """Fill `buffer` from the position on. Returns the number of bytes read."""
+        """Read into `buffer` from the current position. Return the number of bytes read."""
         view = memoryview(buffer).cast("B")
         start = self.tell()
         data = self._wait(self._wrapped.pread_buffer, len(view), start)
-        view[: len(data)] = data  # in this thread: after an interrupt the buffer may be gone
+        view[: len(data)] = data  # copy in this thread: after an interrupt the buffer may be gone
         self.seek(start + len(data))
         return len(data)
 
     def readline(self, size: int | None = -1) -> bytes:
-        """The rest of the line, `size` bytes at most. Each line is read by a call of its own."""
+        """Read to the end of the line, but at most `size` bytes. Each line costs at least one call to the volume."""
         start, line = self.tell(), bytearray()
         most = -1 if size is None or size < 0 else size
         while most < 0 or len(line) < most:
@@ -134,7 +137,7 @@ class FileSync(OfOneProcess, Blocking, io.RawIOBase):
     # --- writing ---------------------------------------------------------------------------------------------------
 
     def write(self, data: ReadableBuffer) -> int:
-        """Write all of `data` at the position. Returns the length."""
+        """Write all of `data` at the current position, or at the end in append mode. Return its length in bytes."""
         if self._left_behind is not None:
             kept = bytes(data)
             self._left_behind.append((self.tell(), kept))
@@ -143,14 +146,14 @@ class FileSync(OfOneProcess, Blocking, io.RawIOBase):
         return sum(self._wait(self._wrapped.write, piece) for piece in unchanging(data))
 
     def pwrite(self, data: ReadableBuffer, offset: int) -> int:
-        """Write all of `data` at `offset`, or at the end if the file was opened for appending. Returns the length."""
+        """Write all of `data` at `offset`, or at the end in append mode. Return its length in bytes."""
         done = 0
         for piece in unchanging(data):
             done += self._wait(self._wrapped.pwrite, piece, offset + done)
         return done
 
     def truncate(self, size: int | None = None) -> int:
-        """Cut or extend the file to `size`, or to the position. The position does not change."""
+        """Resize the file to `size`, by default the current position, and return the size. The position stays."""
         return self._wait(self._wrapped.truncate, size)
 
     # --- position and locks ----------------------------------------------------------------------------------------
@@ -159,7 +162,7 @@ class FileSync(OfOneProcess, Blocking, io.RawIOBase):
         return self._wrapped._tell()
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """As `File.seek`."""
+        """Set the position and return it. See `File.seek`."""
         if whence in (os.SEEK_SET, os.SEEK_CUR):
             start = self._wrapped._tell()
             return self._wrapped._move_to(index(offset) + (start if whence == os.SEEK_CUR else 0))
@@ -167,13 +170,13 @@ class FileSync(OfOneProcess, Blocking, io.RawIOBase):
 
     @contextmanager
     def lock(self, start: int = 0, length: int = 0, shared: bool = False, wait: bool = True) -> Iterator[None]:
-        """As `File.lock`."""
+        """Hold an fcntl lock on a byte range for the duration of a `with` block. See `File.lock`."""
         lock = self._wrapped.lock(start, length, shared, wait)
         self._wait(lock.__aenter__)
         try:
             yield
         except BaseException:
-            with suppress(OSError):  # the error of the `with` body says more than this one
+            with suppress(OSError):  # the error from the `with` body takes precedence
                 self._wait(lock.__aexit__, None, None, None)
             raise
         self._wait(lock.__aexit__, None, None, None)
@@ -183,18 +186,18 @@ class FileSync(OfOneProcess, Blocking, io.RawIOBase):
     stat = blocking(File.stat)
     fsync = blocking(File.fsync)
 
-    # --- the end ---------------------------------------------------------------------------------------------------
+    # --- closing ---------------------------------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """As `File.flush`. This object itself holds nothing back."""
+        """Raise any deferred write error. See `File.flush`; this object buffers nothing itself."""
         if self._left_behind is None:
             self._wait(self._wrapped.flush)
 
     def close(self) -> None:
-        """Once is enough: a volume that was closed has closed its files."""
+        """Close the file. This does nothing if the file or its volume is already closed."""
         if self.closed:
             return
-        self._seen = Ended  # whatever comes now: else a buffer would close it once more, and fail
+        self._seen = Ended  # set first, or after a failure a buffer would close it again and fail too
         if self._owner._is_inherited:
             self._wrapped._mark_closed()  # the parent still has it open
         elif self._left_behind is not None:
@@ -209,14 +212,16 @@ class FileSync(OfOneProcess, Blocking, io.RawIOBase):
                 raise
 
     __del__ = object.__init__
-    """Nothing: `io` would close the file here, and wait for the event loop. `File` warns, and is given back. And no
-    function of Python, as Ctrl-C would be lost in it."""
+    """A no-op, since the default finalizer would close the file and so wait for the event loop.
+
+    `File` warns and releases the fd instead. This is not Python code, in which Ctrl-C would be lost.
+    """
 
     def _dealloc_warn(self, source: object) -> None:
-        """A buffer over this file is being collected, and will now write what it holds. `io` calls this before.
+        """Prepare for the final flush of a buffer that is being garbage-collected. `io` calls this first.
 
-        No finaliser may wait: its thread may be the one of the event loop, or hold what the loop waits for, or the loop
-        may have ended. So this file keeps the bytes for the next call on the volume.
+        A finalizer must not block: it may run on the event loop's thread, or hold something the loop waits for, or the
+        loop may have ended. So the data is kept until the next call on the volume.
         """
         if not self.closed:
             self._left_behind = []
@@ -225,32 +230,33 @@ class FileSync(OfOneProcess, Blocking, io.RawIOBase):
 
 async def _write_and_close(file: File, pieces: list[tuple[int, bytes]]) -> None:
     if file.closed and not pieces:
-        return  # Python has collected both at once, and nothing is lost
+        return  # both were collected together, and nothing is lost
     async with file:
         for offset, data in pieces:
             await file.pwrite(data, offset)
 
 
 def layers_above(files: Sequence[object]) -> list[io.IOBase]:
-    """All that a program uses files through: each `FileSync`, and the buffers, compression and text over it, the lowest
-    first.
+    """Return the I/O objects stacked on these files, lowest first: `FileSync`, buffers, compression and text.
 
-    fsspec, or a program, puts these over a file and does not tell it. They hold bytes back, which a program that ends
-    without a `close` would lose. So Python's collector is asked for them.
+    fsspec and applications add such wrappers without notifying the file. They buffer data that would be lost on exit
+    without `close`, so they are found through the garbage collector.
     """
     found: list[io.IOBase] = []
     level: Sequence[Any] = files
     while level:
         holders = gc.get_referrers(*level)
-        holders += gc.get_referrers(*(each for each in holders if type(each) is dict))  # the attributes of an object
+        holders += gc.get_referrers(*(each for each in holders if type(each) is dict))  # via an object's __dict__
         level = [each for each in holders if issubclass(type(each), io.IOBase) and each not in found]
         found += level
     return found
 
 
 def unchanging(data: ReadableBuffer) -> Iterator[bytes]:
-    """The data as `bytes`, in pieces of one fop each. A slow copy may get them after the call has returned, when the
-    caller has filled its own buffer anew, or freed it. TypeError."""
+    """Yield the data as immutable `bytes`, in chunks of one fop each. Raise TypeError for a non-buffer.
+
+    A slow replica may receive the data after the call has returned and the caller has reused or freed its buffer.
+    """
     if isinstance(data, str):
         raise TypeError('this file takes bytes, not text: open it with "wt"')
     if isinstance(data, bytes):
@@ -262,8 +268,10 @@ def unchanging(data: ReadableBuffer) -> Iterator[bytes]:
 
 
 class Writer(io.BufferedWriter):
-    """A buffer without a `name`. pandas 2 opens a buffer anew by its name, on the local disk: it would leave this file
-    empty, and write over another one."""
+    """A buffered writer without a `name`.
+
+    pandas 2 reopens a buffer by its name on the local disk, which would leave this file empty and overwrite another.
+    """
 
     @property
     def name(self) -> NoReturn:
@@ -271,8 +279,11 @@ class Writer(io.BufferedWriter):
 
 
 def buffered(make: Callable[[FileSync, int], R], raw: FileSync, size: int) -> R:
-    """Put a buffer over a file. `io` asks the file for its position, and takes any error, also Ctrl-C, for a file that
-    has none. So no function of Python answers."""
+    """Wrap a file in a buffer.
+
+    `io` calls `tell` and treats any error, even Ctrl-C, as an unseekable file. So `tell` is temporarily replaced by a
+    callable that runs no Python code.
+    """
     raw.tell = partial(int, raw.tell())  # type: ignore[method-assign]
     try:
         return make(raw, size)
@@ -282,14 +293,14 @@ def buffered(make: Callable[[FileSync, int], R], raw: FileSync, size: int) -> R:
 
 @frozen
 class Layers:
-    """What `VolumeSync.open` puts over a file: nothing, a buffer, or a buffer and text above it."""
+    """What `VolumeSync.open` stacks on a file: nothing, a buffer, or a buffer and a text layer."""
 
     mode: str
     """Without the `t`."""
     buffer: int
-    """Its size; 0: no buffer."""
+    """The buffer size, or 0 for no buffer."""
     encoding: str | None
-    """None: no text."""
+    """None for a binary file."""
     errors: str | None
     newline: str | None
     by_line: bool
@@ -298,8 +309,10 @@ class Layers:
     def of(
         cls, mode: str, buffering: int | None, encoding: str | None, errors: str | None, newline: str | None
     ) -> Layers:
-        """From the arguments of `open`, which mean what they mean to Python's own. ValueError TypeError LookupError,
-        before the file is made or emptied."""
+        """Validate the arguments of `open`, which have the same meaning as for the builtin.
+
+        Raise ValueError, TypeError or LookupError before the file is created or truncated.
+        """
         text = "t" in mode or encoding is not None
         if text and "b" in mode:
             raise ValueError(f"mode {mode!r} is binary, and so has no text: leave out the b")
@@ -320,7 +333,7 @@ class Layers:
             newline,
             text and size == 1,
         )
-        layers.over(cast(FileSync, io.BytesIO()))  # Python refuses here what it does not take
+        layers.over(cast(FileSync, io.BytesIO()))  # let `io` reject invalid arguments now
         return layers
 
     def over(self, raw: FileSync) -> FileSync | BufferedFile | io.TextIOWrapper:

@@ -1,4 +1,4 @@
-"""Open files of a volume. They are binary and unbuffered: a write returns when the top translator has answered."""
+"""Open files of a volume. They are binary and unbuffered: a write returns when the top translator has replied."""
 
 from __future__ import annotations
 
@@ -41,17 +41,17 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 IO_BYTES_MAX = 1 << 20
-"""One fop reads at most this much, and writes so much on most volumes: see `bytes_at_once`."""
+"""The largest read in one fop. On most volumes it is also the largest write; see `bytes_at_once`."""
 OFFSET_MAX = (1 << 63) - 1
 """The largest offset of a byte in a file."""
 
 KEEP_SIZE = 1
-"""The flag of fallocate."""
+"""FALLOC_FL_KEEP_SIZE, for fallocate."""
 
 
 @frozen
 class Mode:
-    """The meaning of an open mode such as `r+b`. Files are binary: the `b` may be left out, and a `t` is an error."""
+    """A parsed open mode such as `r+b`. Files are binary, so the `b` is optional and a `t` is an error."""
 
     readable: bool
     writable: bool
@@ -75,19 +75,21 @@ class Mode:
 
     @property
     def flags(self) -> int:
-        """The flags of the fd, without O_TRUNC: a truncation is a fop of its own."""
+        """The fd's flags. O_TRUNC is omitted, because truncation is a separate fop."""
         access = os.O_RDWR if self.readable and self.writable else os.O_WRONLY if self.writable else os.O_RDONLY
         return access | (os.O_APPEND if self.append else 0)
 
     def __str__(self) -> str:
-        """As the `mode` of Python's own files."""
+        """Format the mode like the `mode` attribute of Python's files."""
         kind = "x" if self.exclusive else "a" if self.append else "r" if self.readable else "w"
         return f"{kind}b+" if self.readable and self.writable else f"{kind}b"
 
 
 def octets(data: ReadableBuffer) -> memoryview:
-    """The bytes of any buffer. TypeError for what has none, and for an array with gaps. A call that replaces a file
-    asks for them before it empties the file."""
+    """Return a byte view of any buffer. Raise TypeError for a non-buffer or a non-contiguous array.
+
+    Callers that replace a file do this before they truncate it.
+    """
     if isinstance(data, str):
         raise TypeError("bytes are needed here, not text: write text.encode()")
     view = memoryview(data)
@@ -95,16 +97,18 @@ def octets(data: ReadableBuffer) -> memoryview:
 
 
 class File(OfOneProcess):
-    """One open file of a volume, with its own position and its own lock owner. Errors are OSError and name the path;
-    after `close` they are ValueError.
+    """An open, unbuffered binary file of a volume, with its own position and lock owner.
 
-    `async with vol.open(path, mode) as file`; or `file = await vol.open(path, mode)` and `await file.close()`. If
-    Python collects a file that was never closed, the volume closes it and there is a ResourceWarning.
+    Use `async with vol.open(path, mode) as file`, or `file = await vol.open(path, mode)` followed by `await
+    file.close()`. If a file is garbage-collected while open, the volume closes it and issues a ResourceWarning.
+
+    Errors are `OSError` and name the path. EBADF means that the open mode does not permit the operation, and EINVAL
+    that a size or offset is negative. See `Volume` for ENOTCONN and EIO. Using a closed file raises ValueError.
     """
 
     closed = False
     _volume: object = None
-    """The volume, which stays open as long as the file is used."""
+    """Keeps the volume alive while the file is in use."""
 
     def __init__(self, caller: Caller, fd: Fd, path: StrPath, mode: Mode) -> None:
         self.name = path
@@ -112,7 +116,7 @@ class File(OfOneProcess):
         self._fd = fd
         self._mode = mode
         self._call: Call = caller.call.owned_by(caller.new_owner())
-        self._call.attributes = mode.append  # replies need attributes only to tell where an append has ended
+        self._call.attributes = mode.append  # only appends need the post-op size
         self._position = 0
         self._end = 0  # the size of the file after the last append
         self._must_flush = mode.writable
@@ -134,16 +138,20 @@ class File(OfOneProcess):
     # --- reading and writing ---------------------------------------------------------------------------------------
 
     async def pread(self, size: int, offset: int) -> bytes:
-        """Read `size` bytes from `offset`; fewer only at the end of the file. EINVAL: one of them is below 0."""
+        """Read `size` bytes at `offset`, or fewer at the end of the file. The position does not change."""
         return _joined(await self._pieces(size, offset))
 
     async def pread_buffer(self, size: int, offset: int) -> Buffer:
-        """As pread, but the answer may also be a bytearray or a memoryview: the data are not copied."""
+        """Like `pread`, but avoid a copy: the result may also be a bytearray or a memoryview."""
         pieces = await self._pieces(size, offset)
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     async def pwrite(self, data: Buffer, offset: int) -> int:
-        """Write all of `data` at `offset`, or at the end if the file was opened for appending. Returns the length."""
+        """Write all of `data` at `offset`, or at the end in append mode. Return its length in bytes.
+
+        The position does not change. Large data is written in several fops, so after an error such as ENOSPC part of it
+        may have been written.
+        """
         self._check(self._mode.writable, offset)
         view = octets(data)
         done = 0
@@ -159,13 +167,13 @@ class File(OfOneProcess):
         return len(view)
 
     async def read(self, size: int | None = -1) -> bytes:
-        """Read at most `size` bytes from the position on, or up to the end of the file."""
+        """Read up to `size` bytes from the current position. If `size` is negative or None, read to the end."""
         data = _joined(await self._pieces(None if size is None or size < 0 else size, self._position))
         self._position += len(data)
         return data
 
     async def readinto(self, buffer: bytearray | memoryview) -> int:
-        """Fill `buffer` from the position on. Returns the number of bytes read."""
+        """Read into `buffer` from the current position. Return the number of bytes read."""
         view = memoryview(buffer).cast("B")
         done = 0
         for piece in await self._pieces(len(view), self._position):
@@ -175,7 +183,10 @@ class File(OfOneProcess):
         return done
 
     async def write(self, data: Buffer) -> int:
-        """Write all of `data` at the position. Returns the length."""
+        """Write all of `data` at the current position, or at the end in append mode. Return its length in bytes.
+
+        The position moves to the end of the written data. The errors are those of `pwrite`.
+        """
         count = await self.pwrite(data, self._position)
         if not self._mode.append:
             self._position += count
@@ -184,13 +195,13 @@ class File(OfOneProcess):
         return count
 
     async def _pieces(self, size: int | None, offset: int) -> list[Buffer]:
-        """Read with as many readv as are needed. `size` None: up to the end of the file."""
+        """Read with as many readv fops as needed. If `size` is None, read to the end of the file."""
         self._check(self._mode.readable, 0 if size is None else size, offset)
         pieces: list[Buffer] = []
         while size is None or size > 0:
             wanted = IO_BYTES_MAX if size is None else min(size, IO_BYTES_MAX)
             if size is None and offset <= self.size_at_open < IO_BYTES_MAX:
-                wanted = self.size_at_open - offset + 1  # one more than there should be: so the answer says "the end"
+                wanted = self.size_at_open - offset + 1  # one byte more than expected, so that the reply signals EOF
             reply = await self._wind(self._top.readv, self._fd, wanted, offset)
             if len(reply.data) > wanted:
                 raise self._named(fail(errno.EIO, f"{len(reply.data)} bytes where {wanted} were asked for"))
@@ -205,8 +216,12 @@ class File(OfOneProcess):
     # --- position and size -----------------------------------------------------------------------------------------
 
     async def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """Move the position; also to the next data (`os.SEEK_DATA`) or hole (`os.SEEK_HOLE`). EINVAL: it would be below
-        0 or behind `OFFSET_MAX`. ENXIO: there are no data, or no hole, from there on."""
+        """Set the position and return it.
+
+        `whence` is `os.SEEK_SET`, `SEEK_CUR`, `SEEK_END`, `SEEK_DATA` or `SEEK_HOLE`; anything else raises ValueError.
+        Raise EINVAL if the position would be negative or above `OFFSET_MAX`, and ENXIO if there is no data, or no hole,
+        from `offset` on.
+        """
         self._check(True)
         offset = index(offset)
         if whence in (os.SEEK_DATA, os.SEEK_HOLE):
@@ -236,15 +251,18 @@ class File(OfOneProcess):
         return self._position
 
     async def truncate(self, size: int | None = None) -> int:
-        """Cut or extend the file to `size`, or to the position. The position does not change."""
+        """Resize the file to `size`, by default the current position, and return the size. The position stays."""
         self._check(self._mode.writable)
         wanted = self._position if size is None else index(size)
         await self._wind(self._top.ftruncate, self._fd, wanted)
         return wanted
 
     async def allocate(self, offset: int, length: int, keep_size: bool = False) -> None:
-        """Reserve space for a range, so that later writes there find room. New parts read as zeros. A range beyond the
-        end extends the file, unless `keep_size`. ENOSPC EFBIG EINVAL; EOPNOTSUPP: a brick cannot do this."""
+        """Reserve disk space for a range, so that later writes to it do not run out.
+
+        New parts read as zeros. A range beyond the end extends the file, unless `keep_size` is set. Raise ENOSPC, EFBIG
+        or EINVAL as fallocate(2) does, and EOPNOTSUPP if a brick does not support it.
+        """
         self._check(self._mode.writable, offset, length)
         await self._wind(self._top.fallocate, self._fd, KEEP_SIZE if keep_size else 0, offset, length)
 
@@ -253,12 +271,12 @@ class File(OfOneProcess):
         return stat_result((await self._wind(self._top.fstat, self._fd)).iatt)
 
     async def set_attributes(self, new: NewAttributes) -> None:
-        """Change mode, owner or times of the open file."""
+        """Change the file's mode, owner or times."""
         self._check(True)
         await self._wind(self._top.fsetattr, self._fd, new)
 
     async def xattrs(self) -> Mapping[str, bytes]:
-        """All extended attributes of the open file."""
+        """Return all of the file's extended attributes."""
         self._check(True)
         return (await self._wind(self._top.fgetxattr, self._fd, None)).values
 
@@ -269,28 +287,32 @@ class File(OfOneProcess):
     # --- durability and locks --------------------------------------------------------------------------------------
 
     async def flush(self) -> None:
-        """Raise the error of an earlier write that a translator below has buffered. The locks of the file stay."""
+        """Raise the error of any earlier write that a translator had buffered.
+
+        This keeps the file's locks, and does not make data durable: use `fsync` for that.
+        """
         self._check(True)
         caller = self._caller
-        try:  # with the volume's own call: a flush releases the locks of its owner
+        try:  # use the volume's call, since a flush releases its owner's locks
             await caller.wind(self._top.flush, caller.call, self._fd)
         except OSError as error:
             raise self._named(error)  # noqa: B904 (it is the same error)
 
     async def fsync(self, datasync: bool = False) -> None:
-        """After this returns, everything written so far survives a power loss."""
+        """Make everything written so far survive a power loss. With `datasync`, act like fdatasync(2)."""
         self._check(True)
         await self._wind(self._top.fsync, self._fd, int(datasync))
 
     def lock(self, start: int = 0, length: int = 0, shared: bool = False, wait: bool = True) -> Locking:
-        """Hold an fcntl lock on a range (`length` 0: to the end): `async with file.lock(0, 100)`.
+        """Return a context manager that holds an fcntl lock on a range: `async with file.lock(0, 100)`.
 
-        EAGAIN: another owner holds the range, and `wait` is False. EDEADLK. EOVERFLOW: the range goes beyond
-        `OFFSET_MAX`.
+        A `length` of 0 extends to the end of the file. The lock is exclusive unless `shared` is set. Raise EAGAIN if
+        another owner holds the range and `wait` is false, EDEADLK if waiting would deadlock, and EOVERFLOW if the range
+        exceeds `OFFSET_MAX`.
 
-        All locks of one open file have the same owner. Where two of them overlap, the later one replaces the earlier
-        one, and the end of either releases the common part. If the task is cancelled, while it waits or while it holds
-        the lock, no lock stays behind.
+        All locks of one open file have the same owner. Where two overlap, the later replaces the earlier, and releasing
+        either unlocks the overlap. If the task is cancelled, whether waiting for the lock or holding it, no lock is
+        left behind.
         """
         self._check(True, start, length)
         if start + max(length, 1) - 1 > OFFSET_MAX:
@@ -303,13 +325,16 @@ class File(OfOneProcess):
         await self._wind(self._top.lk, self._fd, command, flock)
 
     def _start(self, work: Coroutine[Any, Any, R]) -> Awaitable[R]:
-        """Run work as a task of the graph, which goes on if the caller is cancelled."""
+        """Run work as a task of the graph, so that it continues if the caller is cancelled."""
         return self._caller.graph.tasks.start(work)
 
     # --- closing ---------------------------------------------------------------------------------------------------
 
     async def close(self) -> None:
-        """Flush, then release the fd, even if the flush fails or the caller is cancelled. Closing twice is no error."""
+        """Flush and close the file, releasing its locks. Closing twice is allowed.
+
+        A flush error is raised. The fd is released even then, and even if the caller is cancelled.
+        """
         if self.closed:
             return
         self._mark_closed()
@@ -319,7 +344,7 @@ class File(OfOneProcess):
         except Exception:
             self._top.release(self._fd)
             raise
-        except BaseException:  # a cancellation: the graph flushes the file
+        except BaseException:  # cancelled: let a task of the graph flush the file
             self._start(self._flush_and_release())
             raise
         self._top.release(self._fd)
@@ -331,17 +356,17 @@ class File(OfOneProcess):
             self._top.release(self._fd)
 
     def drop(self) -> None:
-        """Release the fd without a flush: the volume is being closed."""
+        """Release the fd without flushing, as when the volume is closed."""
         if not self.closed:
             self._mark_closed()
             self._top.release(self._fd)
 
     def _mark_closed(self) -> None:
-        """No code runs when Python collects a closed file: Ctrl-C would be lost there."""
+        """Drop the weakref too, so that collecting a closed file runs no code, in which Ctrl-C would be lost."""
         self.closed = True
         self._caller.files.pop(self._fd, None)
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
 
     @property
     def _top(self) -> Translator:
@@ -360,7 +385,7 @@ class File(OfOneProcess):
         return at_path(self._caller.explained(error), self._caller.named(self.name))
 
     async def _wind(self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
-        """As `Caller.wind`, with the call of this file. Errors name the file."""
+        """Like `Caller.wind`, with this file's call. Errors name the file."""
         try:
             if self._caller.owes_a_yield():
                 await self._caller.yield_now()
@@ -370,7 +395,7 @@ class File(OfOneProcess):
 
 
 class Locking:
-    """A lock of a file, held inside an `async with`."""
+    """The async context manager that `File.lock` returns."""
 
     def __init__(self, file: File, flock: Flock, command: LockCommand) -> None:
         self._file = file
@@ -395,12 +420,15 @@ class Locking:
         try:
             await self._file._start(self._file._change_lock(LockCommand.SET, self._unlock))
         except OSError:
-            if error is None:  # an error of the `async with` body says more than this one
+            if error is None:  # an error from the `async with` body takes precedence
                 raise
 
     async def _withdraw(self) -> None:
-        """Unlock twice. The first unlock releases a lock that was granted meanwhile, or an earlier one that overlaps.
-        The second one finds no lock, and so withdraws the request that still waits."""
+        """Withdraw a cancelled lock request by unlocking twice.
+
+        The first unlock releases a lock that was granted in the meantime, or an earlier overlapping one. The second
+        finds no lock, and so cancels the request that is still waiting.
+        """
         with suppress(OSError):
             for _ in range(2):
                 await self._file._change_lock(LockCommand.SET, self._unlock)
@@ -411,7 +439,7 @@ def _joined(pieces: list[Buffer]) -> bytes:
 
 
 class Opening:
-    """What `Volume.open` returns: `await` it to get the file, or use it in `async with`, which also closes the file."""
+    """The result of `Volume.open`. Await it to get the `File`, or use it in `async with` to close the file too."""
 
     def __init__(self, start: Callable[[], Coroutine[Any, Any, File]]) -> None:
         self._start = start
@@ -424,7 +452,7 @@ class Opening:
         raise TypeError("files of an async volume are opened with `async with`")
 
     def __exit__(self, *ignored: object) -> None:
-        """Python looks for this before it calls `__enter__`."""
+        """Exists only because `with` looks it up before calling `__enter__`."""
 
     async def __aenter__(self) -> File:
         self._file = await self._start()

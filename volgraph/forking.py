@@ -1,7 +1,7 @@
-"""Before a fork: let the imports of other threads end.
+"""Waiting for other threads' imports before a fork.
 
-volgraph imports much on first use, and in whichever thread that is. The child of a fork has none of these threads, but
-their half-made modules and the locks of these: it would wait for them for ever, or fail at a name that is missing.
+volgraph imports many modules lazily, in whichever thread needs them. A forked child lacks those threads but inherits
+their half-initialised modules and import locks, so it would deadlock or hit a missing name.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from threading import get_ident
 from types import FrameType
 
 SECONDS_MAX = 60.0
-"""A module that takes longer waits for something itself, perhaps for this fork."""
+"""The limit on the wait. An import that takes longer is itself blocked, perhaps on this fork."""
 LOOK_SECONDS = 0.0005
 
 
 def finish_imports() -> None:
-    """Return when no other thread imports a module for volgraph."""
+    """Wait until no other thread is importing a module for volgraph, for at most `SECONDS_MAX`."""
     until = time.monotonic() + SECONDS_MAX
     while _others_import() and time.monotonic() < until:
         time.sleep(LOOK_SECONDS)
@@ -28,13 +28,13 @@ def _others_import() -> bool:
 
 
 def _imports(frame: FrameType | None) -> bool:
-    """Is an import under way in these calls, the innermost first, that volgraph has begun, or of volgraph itself?"""
+    """Return whether a stack is importing volgraph, or importing something on its behalf."""
     importing = False
     while frame is not None:
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         if package == "importlib":
             importing = True
-            if str(frame.f_locals.get("name")).partition(".")[0] == "volgraph":  # its own code has not begun yet
+            if str(frame.f_locals.get("name")).partition(".")[0] == "volgraph":  # its module code has not started yet
                 return True
         if package == "volgraph" and (importing or frame.f_code.co_name == "<module>"):
             return True

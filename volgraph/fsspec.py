@@ -1,9 +1,9 @@
-"""The fsspec filesystem `volgraph://`: pandas, pyarrow, zarr, dask and others read and write volumes through it.
+"""The fsspec file system `volgraph://`, through which pandas, pyarrow, zarr, dask and others use volumes.
 
     pandas.read_csv("volgraph:///srv/mirror.vol:/tables/a.csv")
 
-A URL is `volgraph://`, and then what the command line takes: `SPEC:/path`. Or the spec is an option of the filesystem:
-`storage_options={"spec": ...}` with a path, `gluster://HOST/ID`, or the text of a spec.
+A URL is `volgraph://` followed by `SPEC:/path`, as on the command line. Alternatively pass `storage_options={"spec":
+...}` with a path, `gluster://HOST/ID` or the text of a spec.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ from .volume_sync import VolumeSync
 R = TypeVar("R")
 
 OPTIONS_OF_FSSPEC = frozenset(("batch_size", "loop", "listings_expiry_time", "max_paths", "use_listings_cache"))
-"""What any filesystem of fsspec takes."""
+"""The options that every fsspec file system accepts."""
 IN_TRANSACTION = 'transaction could not take that back: write the whole file with "wb", or do this after it'
 ONE_VOLUME_A_LIST = (
     "Is of another volume than the first URL of its list, and fsspec opens a list with one filesystem: write"
@@ -73,8 +73,11 @@ Info: TypeAlias = dict[str, Any]
 
 
 class Remembered(type(AsyncFileSystem)):  # type: ignore[misc]  # fsspec has no types
-    """fsspec remembers each filesystem by its arguments, and pickles them. So the path of a spec is made absolute
-    before: a relative one names another volume after `os.chdir`, and in a process with another working folder."""
+    """A metaclass that normalises the arguments, by which fsspec caches and pickles file systems.
+
+    The spec's path is made absolute. A relative one would name another volume after `os.chdir`, or in a process with
+    another working directory.
+    """
 
     def __call__(cls, *args: Any, **options: Any) -> Any:
         options = dict(**dict(zip(OPTIONS, args, strict=False)), **options)
@@ -82,17 +85,27 @@ class Remembered(type(AsyncFileSystem)):  # type: ignore[misc]  # fsspec has no 
 
     @property
     def thread(cls) -> int:
-        """Each thread has a filesystem of its own, as with local files; they share the volume. Files that are opened
-        with `autocommit=False` belong to the filesystem: with a common one, another thread might commit them."""
+        """Part of the cache key, so that each thread gets its own file system on the shared volume.
+
+        Files opened with `autocommit=False` belong to the file system, so another thread could commit them if it were
+        shared.
+        """
         return threading.get_ident()
 
 
 @with_blocking_twins
 class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
-    """One volume. In each process it is opened once, on first use, and closed by `close` or when the process ends.
+    """An fsspec file system for one volume.
 
-    `spec`, `top`, `params` and `wait` are those of `volgraph.open`. `auto_mkdir`: make the directories above a new
-    file, as programs expect that think in keys (zarr, pyarrow).
+    Each process opens the volume on first use, and closes it on `close` or at exit. If an edit changes the meaning of
+    the spec file, the next call reopens the volume.
+
+    `spec` is the path or text of a spec, or `gluster://HOST/ID`. `top`, `params` and `wait` are as for `volgraph.open`.
+    With `auto_mkdir`, missing parent directories of a new file are created, as zarr and pyarrow expect.
+
+    The constructor raises ValueError without a spec, and TypeError for an unknown or ill-typed option. Operations raise
+    the errors of `Volume`, and EXDEV for a URL of another volume. A missing spec raises `NoVolume`, an `OSError` with
+    ENOENT that is not a `FileNotFoundError`.
     """
 
     protocol = PROTOCOL
@@ -124,7 +137,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
                 " gluster://HOST/VOLUME:/path. For fsspec.generic add inst_kwargs={'default_method': 'options'}:"
                 " without it the URL is not looked at"
             )
-        super().__init__(asynchronous=True, **options)  # True: no thread of fsspec, as the volume has its own
+        super().__init__(asynchronous=True, **options)  # True avoids fsspec's loop thread; the volume has its own
         self.asynchronous = asynchronous
         self.spec = os.fspath(spec)
         self.auto_mkdir = auto_mkdir
@@ -139,18 +152,18 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     @property
     def volume(self) -> VolumeSync:
-        """The volume itself, with all that fsspec has no word for: locks, xattrs, `heal`, `status`."""
+        """The underlying `VolumeSync`, for what fsspec does not cover: locks, xattrs, `heal`, `status`."""
         return (self._shared.ready() or self._shared.open()).volume
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
-        """Where fsspec runs the coroutines of this class, for a thread that waits for them."""
+        """The volume's event loop, on which fsspec runs this class's coroutines for blocking callers."""
         volume = self.volume
         volume._catch_up()
         return volume._portal.loop
 
     def close(self) -> None:
-        """Close the volume for the whole process, so that others may use its disks. The next use opens it again."""
+        """Close the volume for the whole process, releasing its bricks. The next use reopens it."""
         self._shared.close()
 
     @property
@@ -161,13 +174,13 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     @property
     def _vol(self) -> Volume:
-        """For coroutines on the loop of the volume."""
+        """The async volume, for coroutines on its event loop."""
         return self.volume._wrapped
 
     # --- transactions ----------------------------------------------------------------------------------------------
 
     def _which_volume(self) -> Hashable:
-        """The same for all filesystems of one volume."""
+        """Return a key that is equal for all file systems of one volume."""
         top, _, params = self._how
         return os.path.realpath(whole(self.spec)), top, params
 
@@ -177,27 +190,33 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     @_intrans.setter
     def _intrans(self, ignored: bool) -> None:
-        """fsspec keeps this with the filesystem. Here it depends on who asks."""
+        """Ignore the assignment. fsspec stores this per file system, but here it depends on the caller."""
 
     @property
     def transaction(self) -> WholeTransaction:
-        """`with fs.transaction:` holds back what is written and removed, until the end of the block."""
+        """The transaction: `with fs.transaction:` commits a block's changes at its end, or rolls back on an error.
+
+        Writes stay hidden until the commit. Removals and moves are visible immediately, and are undone by a rollback.
+        What cannot be undone, such as opening a file with `r+`, raises EOPNOTSUPP. The commit replaces files one at a
+        time, so it is not atomic across files.
+        """
         own: WholeTransaction = transaction_of(self) or super().transaction
         return own
 
     def start_transaction(self) -> WholeTransaction:
-        """Begin a transaction without a `with`."""
+        """Begin a transaction without a `with` block, and return it."""
         transaction = self.transaction_type(self)
         transaction.start()
         return transaction
 
     def end_transaction(self) -> None:
-        """Commit what `start_transaction` has begun."""
+        """Commit the transaction begun by `start_transaction`."""
         (transaction_of(self) or started_by_hand(self) or self.transaction).complete()
 
     async def _set_aside(self, path: str) -> None:
         transaction, seen = self.transaction, self._seen(path)
-        removed = Removed(self._shared, self.volume, path, await self._is_directory(path))  # an error names one path
+        # so that an error names one path
+        removed = Removed(self._shared, self.volume, path, await self._is_directory(path))
         with transaction.making(removed):
             if seen == path or await self._vol.exists(path):
                 await self._vol.rename(path, removed.temp)
@@ -217,7 +236,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     @asynccontextmanager
     async def _saving(self, transaction: WholeTransaction, path: str) -> AsyncIterator[None]:
-        """Keep a file that is about to be replaced. A hard link keeps the replacement atomic for readers."""
+        """Save a file that is about to be replaced. A hard link keeps the replacement atomic for readers."""
         vol, saved = self._vol, Removed(self._shared, self.volume, path, False)
         with transaction.making(saved):
             try:
@@ -234,13 +253,16 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
                 raise
 
     def _seen(self, path: str) -> str:
-        """An asynchronous filesystem shows a transaction its own files. zarr needs that: to change a part of a chunk,
-        it reads the chunk that it has written before."""
+        """Return where the caller's view of a path is stored.
+
+        An asynchronous file system shows a transaction its own writes. zarr needs that: to update part of a chunk, it
+        reads back the chunk that it wrote earlier.
+        """
         transaction = transaction_of(self) if self.asynchronous else None
         return path if transaction is None else transaction.pending.newest(path)
 
     def _listed_as(self, transaction: WholeTransaction | None, entry: str) -> str | None:
-        """The same for an entry of a directory. None: the caller does not see it."""
+        """Return the path under which the caller sees a directory entry, or None if it is hidden."""
         if transaction is None:
             return entry
         if transaction.pending.is_removed(entry):
@@ -259,8 +281,10 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         return "/" + divided(stringify_path(path))[1].strip("/")
 
     def _path_here(self, path: Any) -> Any:
-        """As `_strip_protocol` of the class, but EXDEV for a URL of another volume: `fs.rm(url)` would remove the file
-        of this one."""
+        """Like the class's `_strip_protocol`, but raise EXDEV for a URL of another volume.
+
+        Otherwise `fs.rm(url)` would remove the file at that path in this volume.
+        """
         for url in path if isinstance(path, list) else [path]:
             spec, _ = divided(stringify_path(url))
             if spec is not None and not is_same(spec, self.spec):
@@ -291,7 +315,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         return await self._told(path, await self._vol.lstat(self._seen(path)))
 
     async def _told(self, path: str, found: os.stat_result) -> Info:
-        """A symlink is told as what it leads to, or as itself if it leads nowhere."""
+        """Return the info for a path. A symlink is described by its target, or as itself if it dangles."""
         if not S_ISLNK(found.st_mode):
             return described(path, found)
         link: Info = {"islink": True}
@@ -325,11 +349,12 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         above: frozenset[int] = frozenset(),
         **kwargs: Any,
     ) -> AsyncIterator[Any]:
-        """Directories that are gone or closed to the caller are omitted. But a volume that cannot answer is not empty.
-        Else a program would make anew what it already has, or copy half a tree.
+        """Walk a tree. By default, skip directories that have vanished or are forbidden, but raise other errors.
 
-        Symlinks are followed, but not to a directory `above` them: such a walk would not end. That one is told with the
-        files.
+        An unreachable volume must not look empty, or a client would recreate what it already has, or copy half a tree.
+
+        Symlinks are followed, except to an ancestor (the inodes in `above`), which would loop. Such a link is listed
+        with the files.
         """
         if maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")
@@ -350,7 +375,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         found = (dirs, files) if detail else (list(dirs), list(files))
         if topdown:
             yield path, *found
-        for name in found[0] if maxdepth != 1 else ():  # without those that the caller has taken out
+        for name in found[0] if maxdepth != 1 else ():  # the caller may have pruned this list
             below = self._walk(
                 os.path.join(path, name), maxdepth and maxdepth - 1, topdown, on_error, detail, above, **kwargs
             )
@@ -373,7 +398,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
     find = of_one_folder_for_pyarrow(blocking_twin("_find", AbstractFileSystem.find))
 
     def created(self, path: str) -> datetime:
-        """When its attributes last changed: no file system here tells more."""
+        """Return the ctime, the time of the last attribute change. Creation times are not available."""
         return datetime.fromtimestamp(self.info(path)["created"], UTC)
 
     def modified(self, path: str) -> datetime:
@@ -384,7 +409,12 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
     _blocking_rm = blocking_twin("_rm", AbstractFileSystem.rm)
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
-        """Remove files or trees. EINVAL if dask is about to overwrite a table that it has yet to read."""
+        """Remove files or, with `recursive`, whole trees.
+
+        Only `*` is a wildcard, and no symlink below the named directory is followed. With `maxdepth`, only entries down
+        to that depth are removed, and the directories that become empty. Raise ENOENT if nothing matches, and EINVAL if
+        dask is about to overwrite a table that it has yet to read.
+        """
         for fs, sources in read_by_dask_write():
             is_this_volume = isinstance(fs, VolumeFileSystem) and fs._which_volume() == self._which_volume()
             if is_this_volume and any(self._overlap(path, source) for source in sources):
@@ -392,7 +422,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         self._blocking_rm(path, recursive, maxdepth, **kwargs)
 
     def _overlap(self, one: str, other: str) -> bool:
-        """Whether one path is the other or contains it, after symlinks are resolved."""
+        """Return whether one path equals or contains the other, after resolving symlinks."""
         paths = [self._resolved(self._strip_protocol(path)) for path in (one, other)]
         return os.path.commonpath(paths) in paths
 
@@ -424,13 +454,13 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
                 await file.write(data)
 
     async def _made_whole(self, path: str, data: memoryview) -> bool:
-        """Make a small new file in one step. False: write it as any other."""
+        """Create a small new file in one fop. Return False if it must be written the normal way."""
         if self._intrans:
             return False
         vol = self._vol
         try:
             return await vol._made_whole(self._strip_protocol(path), WholeFile(data), 0o666 & ~vol._caller.umask)
-        except FileNotFoundError:  # its folder is missing, and may have to be made
+        except FileNotFoundError:  # its parent may have to be created first
             return False
 
     @on_its_loop
@@ -455,20 +485,20 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
                     await target.write(data)
 
     async def _small(self, path: str) -> bytes | None:
-        """The bytes of a small file; none of a longer one. None: it is a directory."""
+        """Return the contents of a small file, None for a directory, and `b""` for anything else."""
         path = self._strip_protocol(path)
         try:
             found = await self._vol.stat(path)
         except OSError as error:
             if error.errno not in NO_OBJECT:
                 raise
-            return b""  # to open it tells why
+            return b""  # opening it will raise the error
         if S_ISDIR(found.st_mode):
             return None
         return await self._vol.read_bytes(path) if S_ISREG(found.st_mode) and found.st_size <= WHOLE_MAX else b""
 
     async def _refuse_itself(self, source: str, found: os.stat_result, path: str) -> None:
-        """EINVAL if the path is another name of the source: a copy there would empty the file before it is read."""
+        """Raise EINVAL if `path` is the source under another name. The copy would truncate it before reading."""
         with suppress(FileNotFoundError):
             if os.path.samestat(found, await self._vol.stat(self._strip_protocol(path))):
                 raise OSError(errno.EINVAL, ONTO_ITSELF, source, None, path)
@@ -530,7 +560,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     @asynccontextmanager
     async def _copying_to(self, path: str, size: int, mode: str = "overwrite") -> AsyncIterator[File]:
-        """A file that is written whole: now, or at the end of the transaction."""
+        """Open a file to be written in full, either now or when the transaction commits."""
         if mode not in ("create", "overwrite"):
             raise ValueError(f"invalid mode: {mode!r}; write 'create' or 'overwrite'")
         if (transaction := transaction_of(self)) is None:
@@ -546,7 +576,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     @asynccontextmanager
     async def _copying_now(self, path: str, size: int, mode: str) -> AsyncIterator[File]:
-        """As `copying_to`, for a file of the volume."""
+        """Like `copying_to`, for a file in the volume."""
         path = self._strip_protocol(path)
         try:
             file, is_new = await made_or_removed(self._vol, self._opened_file(path, "xb"), path), True
@@ -574,8 +604,11 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         compression: str | None = None,
         **kwargs: Any,
     ) -> Any:
-        """As that of every filesystem of fsspec. An argument that cannot be used is an error before the file is made or
-        emptied."""
+        """Open a file, as `fsspec.AbstractFileSystem.open` does.
+
+        `block_size` is the buffer size; 0 disables buffering. Invalid arguments raise before the file is created or
+        truncated. In a transaction, mode `r+` raises EOPNOTSUPP.
+        """
         kind = get_compression(path, compression)
         if "b" not in mode:
             encoded("", **{name: kwargs[name] for name in ("encoding", "errors", "newline") if name in kwargs})
@@ -593,7 +626,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         newline: str | None = None,
         **kwargs: Any,
     ) -> int:
-        """Replace the contents of a file, unless the text cannot be encoded."""
+        """Write text to a file and return the number of characters. An encoding error leaves the file untouched."""
         encoded(value, encoding, errors, newline)
         return int(super().write_text(path, value, encoding, errors, newline, **kwargs))
 
@@ -606,7 +639,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         cache_options: object = None,
         **kwargs: Any,
     ) -> Any:
-        """`block_size` is that of the buffer; 0: no buffer."""
+        """Open a binary file. `block_size` is the buffer size; 0 disables buffering."""
         size = -1 if block_size is None else block_size
         if mode in ("r", "rb") and size:
             return Reader(self, self._seen(path), size)
@@ -637,7 +670,10 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
             raise OSError(errno.EOPNOTSUPP, f"{mode!r} changes a file at once, and a {IN_TRANSACTION}")
 
     async def open_async(self, path: str, mode: str = "rb", **kwargs: Any) -> StreamedFile:
-        """An open file whose `read`, `write` and `close` are awaited."""
+        """Open a file whose `read`, `write` and `close` are coroutines.
+
+        In a transaction, any mode that writes raises EOPNOTSUPP.
+        """
         return await self._streamed(path, mode)
 
     @on_its_loop
@@ -647,8 +683,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         return StreamedFile(self, await self._opened_file(path, mode), asyncio.get_running_loop())
 
     async def _opened_file(self, path: str, mode: str) -> File:
-        """For coroutines on the loop of the volume. Directories above a new file are looked for only if it cannot be
-        made."""
+        """Open a file, on the volume's event loop. Parent directories are created only after an ENOENT."""
         vol, path = self._vol, self._strip_protocol(path)
         try:
             return await vol.open(path, mode)
@@ -659,7 +694,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         return await vol.open(path, mode)
 
     def _with_parents(self, path: str, make: Callable[[], R]) -> R:
-        """Make something at a path. If a directory above is missing, make that first."""
+        """Call `make`. On ENOENT, create the parent directories if `auto_mkdir` is set, and retry."""
         try:
             return make()
         except FileNotFoundError:
@@ -679,7 +714,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
 
 _volumes: dict[tuple[object, ...], SharedVolume] = {}
-"""One for each process, spec and way to open it. A forked child finds none, and leaves those of its parent."""
+"""Keyed by pid, spec and open options. A forked child finds none and leaves its parent's alone."""
 
 
 def raise_unless_gone(error: OSError) -> None:

@@ -16,14 +16,14 @@ from .fsspec_options import flag
 from .fsspec_owners import stack_of
 
 CALLERS = 3
-"""How far up the call is looked for. Calls further up are about another file."""
+"""The number of stack frames searched. Calls further up concern another file."""
 
 
 def first_of_list() -> tuple[object, dict[str, Any]]:
-    """The first URL of a list that is being opened, and the storage options; None: no list is.
+    """Return the first URL of the list being opened, or None if there is no list, and the storage options.
 
-    fsspec opens all URLs of a list with the filesystem of the first, and asks only the class for their paths. So a path
-    of another volume would be taken for one of the first URL's volume.
+    fsspec opens all URLs of a list with the first one's file system, and asks only the class for their paths. So a path
+    in another volume would be mistaken for one in the first.
     """
     arguments = _arguments(get_fs_token_paths)
     urls = arguments.get("urlpath")
@@ -31,8 +31,10 @@ def first_of_list() -> tuple[object, dict[str, Any]]:
 
 
 def makes_parents() -> bool:
-    """False: the program has said `auto_mkdir=False` to the function of fsspec that opens a file. It makes no folders
-    then, but does not tell the filesystem, which would make them."""
+    """Return False if the application passed `auto_mkdir=False` to fsspec's open function.
+
+    fsspec then creates no directories itself, but does not pass the option on to the file system, which would.
+    """
     told = _arguments(open_files).get("auto_mkdir", True)
     makes = flag("auto_mkdir", told)
     if told and not makes:
@@ -41,7 +43,7 @@ def makes_parents() -> bool:
 
 
 def read_by_dask_write() -> Iterator[tuple[object, list[str]]]:
-    """The filesystem and paths of each Parquet source of the `to_parquet` call in progress, if dask is making one.
+    """Yield the file system and paths of each Parquet source of a dask `to_parquet` call in progress.
 
     With `overwrite=True` dask removes the destination before it reads its sources. Its own check for that compares the
     source's URL with the destination's path, so it only works for local files.
@@ -65,7 +67,7 @@ def read_by_dask_write() -> Iterator[tuple[object, list[str]]]:
 
 
 def _arguments(function: Callable[..., Any]) -> dict[str, Any]:
-    """Of a call that is under way, and led here from outside this module."""
+    """Return the local variables of a call to `function` just above this module on the stack, if any."""
     code: CodeType = function.__code__
     frame = sys._getframe(2)
     for _ in range(CALLERS):

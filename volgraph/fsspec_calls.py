@@ -1,4 +1,4 @@
-"""How the calls of a filesystem of fsspec get to the event loop of its volume: from other loops, and from threads."""
+"""Dispatching file system calls to the volume's event loop, from other loops and from threads."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ M = TypeVar("M", bound=Callable[..., Coroutine[Any, Any, Any]])
 C = TypeVar("C", bound=type[AbstractFileSystem])
 
 _begun: ContextVar[WeakSet[asyncio.Task[Any]]] = ContextVar("begun")
-"""The tasks of one call. fsspec starts one for each file, and lets them run on when the call is cancelled."""
+"""The tasks of one call. fsspec starts one per file, and leaves them running when the call is cancelled."""
 
 
 def on_its_loop(method: M) -> M:
@@ -48,9 +48,9 @@ def on_its_loop(method: M) -> M:
 
 
 def with_blocking_twins(cls: C) -> C:
-    """Give a class `name` for each coroutine method `_name` that fsspec knows by both names.
+    """Add a blocking method `name` for each coroutine method `_name` that fsspec defines in both forms.
 
-    fsspec's own twins stop only to wait at Ctrl-C: the work went on, and removed the rest of the files.
+    On Ctrl-C, fsspec's own wrappers only stop waiting: the work continues, and an `rm` removes the remaining files.
     """
     for name, _ in getmembers(cls, iscoroutinefunction):
         public = name.removeprefix("_")

@@ -1,4 +1,4 @@
-"""Open files of the fsspec filesystem, with what its users expect beyond Python's own files."""
+"""Open files of the fsspec file system, with the extras that fsspec's users expect."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ WRITTEN_UNSEEN = (
 
 
 class Reader(io.BufferedReader):
-    """A file that is read. A pickled one is opened again, at the same position."""
+    """A file open for reading. Unpickling reopens it at the same position."""
 
     def __init__(self, fs: VolumeFileSystem, path: str, buffering: int = -1, position: int = 0) -> None:
         self._file = fs.volume.open(path)
@@ -54,9 +54,11 @@ class Reader(io.BufferedReader):
 
 
 def closing_below(top: io.IOBase, file: io.IOBase) -> io.IOBase:
-    """A file that compresses closes the one below it, too. Otherwise that would only be dropped, and what its buffer
-    holds would be written by the next call on the volume."""
-    with suppress(TypeError):  # one in C, such as that of zstandard: it does this itself
+    """Make a compressing file close the underlying file too.
+
+    Otherwise that one would just be dropped, and its buffer flushed only by the next call on the volume.
+    """
+    with suppress(TypeError):  # a C type such as zstandard's, which does this itself
         top.__class__ = _closing_below(type(top))
         top._below = file  # type: ignore[attr-defined]
     return top
@@ -66,32 +68,35 @@ def closing_below(top: io.IOBase, file: io.IOBase) -> io.IOBase:
 def _closing_below(kind: type[io.IOBase]) -> type[io.IOBase]:
     def close(self: Any) -> None:
         kind.close(self)
-        if not getattr(self, "_finalizing", False):  # `io` sets this: no finaliser may wait for the volume
+        if not getattr(self, "_finalizing", False):  # set by `io`; a finalizer must not wait for the volume
             self._below.close()
 
     return type(kind.__name__, (kind,), {"close": close})
 
 
 HIDDEN = re.compile(r"/\.[^/]+\.[0-9a-f]{12}(?:\.removed)?(?:/|\Z)")
-"""In a path: a name that `hidden_beside` has made."""
+"""Matches a path component created by `hidden_beside`."""
 
 
 def hidden_beside(path: str, ending: str = "") -> str:
     folder, name = os.path.split(path)
-    # A letter takes up to 4 of 255 bytes. The end stays: a unify may choose the disk by it.
+    # A character takes up to 4 of the 255 bytes. Keep the suffix, since a unify may choose the disk by it.
     short = name if len(name) <= 50 else name[:38] + name[-12:]
     return os.path.join(folder, f".{short}.{os.urandom(6).hex()}{ending}")
 
 
 class Held:
-    """What a transaction writes to a file. It lies beside its place until `commit`, which moves it there, or adds it to
-    the file. The transaction knows of it before it is made, as Ctrl-C may come at any moment."""
+    """A transaction's pending write to one file.
+
+    The data goes to a hidden file beside the target, which `commit` renames or appends. The transaction records it
+    before the file is created, because Ctrl-C can arrive at any moment.
+    """
 
     is_whole = False
-    """There is something to commit. Otherwise the file was never handed to the program."""
+    """There is something to commit. It stays false until the file has been handed to the application."""
     file: Uncommitted | None = None
     seems_free = False
-    """The transaction has written this path before, and a listing has not shown that."""
+    """The transaction has already written this path, but a listing did not show it."""
     _is_gone = False
 
     def __init__(self, shared: SharedVolume, volume: VolumeSync, path: str, mode: str) -> None:
@@ -100,8 +105,11 @@ class Held:
         self.temp = hidden_beside(path)
 
     async def check(self) -> None:
-        """EEXIST EISDIR, as if the file were written now. EEXIST also if the program may take the name for a free one:
-        the second of two appends of dask would replace the part that the first one has written."""
+        """Raise EEXIST or EISDIR as an immediate write would.
+
+        Also raise EEXIST if the application may wrongly believe that the name is free. Otherwise the second of two dask
+        appends would replace the part that the first one wrote.
+        """
         volume = self.volume._wrapped
         if self.seems_free and "a" not in self.mode and not await volume.exists(self.path):
             raise FileExistsError(errno.EEXIST, WRITTEN_UNSEEN, self.path)
@@ -119,7 +127,7 @@ class Held:
             with self.volume.open(self.temp) as new, self.volume.open(self.path, "ab") as file:
                 shutil.copyfileobj(new, file, IO_BYTES_MAX)
         elif "x" in self.mode:
-            self.volume.link(self.temp, self.path)  # EEXIST: another program was faster
+            self.volume.link(self.temp, self.path)  # EEXIST if another client got there first
         else:
             self.volume.rename(self.temp, self._behind_symlinks())
         self.is_whole = False
@@ -130,7 +138,7 @@ class Held:
             self.discard()
 
     def _behind_symlinks(self) -> str:
-        """The file that a write outside of a transaction would change. ELOOP."""
+        """Resolve symlinks to the file that a non-transactional write would change. May raise ELOOP."""
         path = self.path
         for _ in range(SYMLINKS_MAX):
             try:
@@ -138,13 +146,13 @@ class Held:
             except OSError as error:
                 if error.errno == errno.ENOTCONN:
                     raise
-                return path  # no symlink; the rename tells anything else that is wrong
+                return path  # not a symlink; the rename reports any other problem
         raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), self.path)
 
     def discard(self) -> None:
         was_made, self.is_whole = self.is_whole, False
         if self.file is not None:
-            with suppress(OSError, ValueError):  # the disk is full, or Ctrl-C has closed it: its bytes are not needed
+            with suppress(OSError, ValueError):  # disk full, or closed by Ctrl-C; the data is not needed
                 self.file.close()
         try:
             if not self._is_gone:
@@ -152,15 +160,14 @@ class Held:
         except (FileNotFoundError, NotADirectoryError, ValueError):
             pass
         except OSError as error:
-            if was_made or error.errno == errno.ENOTCONN:  # else it is what kept the file from being made
+            if was_made or error.errno == errno.ENOTCONN:  # otherwise this error prevented its creation
                 raise
         self._is_gone = True
         self.leave()
 
 
 def close_whole(held: Iterable[Held]) -> None:
-    """Close files that the program has left open. The text and compression over them come first, as they hold bytes
-    back."""
+    """Close the files that the application left open, starting with their text and compression layers."""
     files = [each.file for each in held if each.file is not None and not each.file.closed]
     for layer in reversed([*files, *layers_above(files)]):
         layer.close()
@@ -180,7 +187,7 @@ class Uncommitted(Writer):
         held.file, held.is_whole = self, True
 
     def commit(self) -> None:
-        """Once: the transaction knows both this file and what it holds."""
+        """Commit, at most once: the transaction may refer to both this file and its `Held`."""
         if self._held.is_whole:
             self._held.commit()
 
@@ -189,7 +196,7 @@ class Uncommitted(Writer):
 
 
 async def made_or_removed(volume: Volume, making: Coroutine[Any, Any, File], path: str) -> File:
-    """A new file. It is made to the end, as every change is, also if the caller is interrupted. Then it is removed."""
+    """Create a file. If the caller is interrupted, the creation still completes, and the file is then removed."""
     tasks = volume.graph.tasks
     coming = tasks.start(making)
     try:
@@ -208,14 +215,14 @@ async def _removed(volume: Volume, coming: Awaitable[File], path: str) -> None:
 
 
 async def remove_if_same(volume: Volume, file: File, path: str) -> None:
-    """Remove a file that was begun, unless another one has taken its place meanwhile."""
+    """Remove a partly written file, unless another file has replaced it."""
     with suppress(OSError):
         if (await volume.lstat(path)).st_ino == file._fd.gfid.ino:
             await volume.unlink(path)
 
 
 class StreamedFile:
-    """An open file for coroutines of any loop: `async with await fs.open_async(path) as file`."""
+    """An open file for coroutines on any loop: `async with await fs.open_async(path) as file`."""
 
     def __init__(self, fs: VolumeFileSystem, file: File, loop: asyncio.AbstractEventLoop) -> None:
         self.fs, self._file, self._loop = fs, file, loop
@@ -240,8 +247,11 @@ class StreamedFile:
 
 @contextmanager
 def copying_to(path: str, size: int) -> Iterator[BinaryIO]:
-    """A local file that a copy makes, with the folders above it, or empties. If the copy breaks off, a new file is
-    removed: half a file looks whole under its name. ENOSPC, and an old file stays as it is: `size` bytes cannot fit."""
+    """Open a local copy target, creating it and its parents or truncating it.
+
+    If the copy fails, a newly created file is removed, since a partial file looks complete. If `size` bytes cannot fit,
+    raise ENOSPC and leave an existing file untouched.
+    """
     os.makedirs(os.path.dirname(os.path.abspath(path)), exist_ok=True)
     try:
         file, is_new = open(path, "xb"), True  # noqa: SIM115 (closed below)

@@ -1,4 +1,4 @@
-"""Ctrl-C, and other signals that ask a program to end, at the end of a transaction."""
+"""Deferring Ctrl-C and other termination signals while a transaction ends."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 @contextmanager
 def ctrl_c_put_off(within: FrameType) -> Iterator[None]:
-    """The first Ctrl-C waits for the end of the block: else half a data set would be old. A second one does not. The
-    same holds for SIGTERM and SIGHUP, if the program has a handler for them.
+    """Defer the first Ctrl-C to the end of the block, so that a data set is not left half updated.
 
-    A second signal may keep the handlers from being put back. So they put off nothing once the function `within` has
-    ended.
+    A second one is delivered immediately. The same applies to SIGTERM and SIGHUP if the application handles them.
+
+    A second signal may prevent the handlers from being restored, so they defer nothing once the frame `within` has
+    returned.
     """
     usual = {int(number): handler for number in ENDING if callable(handler := signal.getsignal(number))}
     if threading.current_thread() is not threading.main_thread() or not usual:

@@ -1,4 +1,4 @@
-"""The part of the fsspec filesystem that finds out which names are meant, and makes, copies, moves and removes them."""
+"""The namespace operations of the fsspec file system: path expansion, mkdir, copy, move and remove."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         raise NotImplementedError
 
     async def _set_aside(self, path: str) -> None:
-        """Remove something in a transaction."""
+        """Remove an entry so that the current transaction can undo it."""
         raise NotImplementedError
 
     async def _rename(self, old: str, new: str) -> None:
@@ -45,7 +45,7 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         raise NotImplementedError
 
     def _seen(self, path: str) -> str:
-        """Where the file lies that the caller sees at a path."""
+        """Return where the caller's view of a path is stored."""
         raise NotImplementedError
 
     @on_its_loop
@@ -78,9 +78,11 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
 
     @on_its_loop
     async def _rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
-        """Remove files, and with `recursive` directories with all that is in them; with `maxdepth` only what lies so
-        many levels deep, and the directories that are empty then. ENOENT, also for an empty path: it is no word for the
-        root."""
+        """Remove files and, with `recursive`, directories and their contents.
+
+        With `maxdepth`, remove only entries down to that depth, and the directories that become empty. Raise ENOENT if
+        nothing matches, and for an empty path, which does not mean the root.
+        """
         if path == "":
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         found = await self._to_remove(path, recursive and maxdepth is not None, maxdepth)
@@ -97,10 +99,10 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
                 await self._vol.rmtree(each)
 
     async def _to_remove(self, path: Any, recursive: bool, maxdepth: int | None) -> list[str]:
-        """As `_expand_path`, with two rules against the loss of files that were not meant:
+        """Like `_expand_path`, with two rules that prevent unintended removals.
 
-        - Only `*` makes a pattern. zarr removes names that are not there, and `run[1]` must not mean `run1`.
-        - Neither a pattern nor `recursive` leads through a symlink.
+        - Only `*` makes a pattern. zarr removes names that do not exist, and `run[1]` must not match `run1`.
+        - Neither a pattern nor `recursive` follows a symlink.
         """
         path = stringify_path(path)
         found: set[str] = set()
@@ -122,17 +124,18 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         return sorted(found)
 
     async def _without_those_behind_links(self, paths: list[str], given: str) -> list[str]:
-        """`given`: the directory that the caller has named. Symlinks on the way there are meant."""
+        """Drop the paths reached through a symlink below `given`, the directory that the caller named."""
         passed = {str(above) for path in paths for above in PurePosixPath(path).parents if len(str(above)) > len(given)}
         links = {each for each in passed if S_ISLNK((await self._vol.lstat(each)).st_mode)}
         return [path for path in paths if not links or links.isdisjoint(map(str, PurePosixPath(path).parents))]
 
     @on_its_loop
     async def _mv(self, path1: Any, path2: Any, **kwargs: Any) -> None:
-        """Rename, into `path2` if that is a directory. A pattern or a list moves all that it names. What lies below a
-        directory goes with it, whatever `recursive` and `maxdepth` say.
+        """Rename, into `path2` if that is a directory.
 
-        fsspec's own `mv` copies and then removes. It loses what it did not copy, or copied onto itself.
+        A pattern or list moves everything it names. A directory moves with its contents, regardless of `recursive` and
+        `maxdepth`. fsspec's own `mv` copies and then removes, which loses whatever it did not copy, or copied onto
+        itself.
         """
         sources, targets = await self._moved(path1, path2)
         refuse_loss(sources, targets)
@@ -142,7 +145,7 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
             self.transaction.refuse_if_stopped(path)
             self.transaction.pending.refuse_to_use(path)
         for old, new in zip(sources, targets, strict=True):
-            await self._vol.lstat(old)  # ENOENT, before a directory is made for it
+            await self._vol.lstat(old)  # raise ENOENT before creating a directory for it
             try:
                 await self._rename(old, new)
             except FileNotFoundError:
@@ -152,12 +155,12 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
                 await self._rename(old, new)
 
     async def _moved(self, path1: Any, path2: Any) -> tuple[list[str], list[str]]:
-        """What is moved, and the new path of each."""
+        """Return the source paths of a move, and the destination of each."""
         path1, path2 = stringify_path(path1), stringify_path(path2)
         if not isinstance(path2, str):
             return self._strip_protocol(list(path1)), self._strip_protocol(list(path2))
         sources, new = outermost(await self._expand_path(path1)), self._strip_protocol(path2)
-        is_one = isinstance(path1, str) and sources == [self._strip_protocol(path1)]  # and not what a pattern found
+        is_one = isinstance(path1, str) and sources == [self._strip_protocol(path1)]  # not a pattern's only match
         into = not is_one or path2.endswith("/") or await self._vol.isdir(new)
         return sources, other_paths(sources, new, exists=into and len(sources) == 1, flatten=not isinstance(path1, str))
 
@@ -165,9 +168,9 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
     async def _expand_path(
         self, path: Any, recursive: bool = False, maxdepth: int | None = None, assume_literal: bool = False
     ) -> list[str]:
-        """The paths that are meant by paths and patterns; with `recursive` also all below them. ENOENT.
+        """Expand paths and patterns, with all descendants if `recursive`. Raise ENOENT if the result is empty.
 
-        A name that exists is meant itself: to remove `x[1]` must not remove `x1`.
+        An existing name is taken literally: removing `x[1]` must not remove `x1`.
         """
         if maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")
@@ -188,18 +191,20 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         return sorted(found)
 
     async def _matching(self, pattern: str, maxdepth: int | None) -> list[str]:
-        """A directory that exists is meant itself here, too: `/trip [1]/*` is not about `/trip 1`."""
+        """Glob, taking existing directory names literally: `/trip [1]/*` does not match in `/trip 1`."""
         for above, escaped in with_named_directory(pattern):
             if await self._is_there(above):
                 pattern = escaped
                 break
-        # A transaction that removes `/table/*` means what it has written there itself, too.
+        # A transaction that removes `/table/*` also means its own pending files there.
         glob = super()._glob if self._intrans else self._glob
         return list(await glob(pattern, maxdepth=maxdepth))
 
     async def _glob(self, path: str, maxdepth: int | None = None, **kwargs: Any) -> Any:
-        """Without what transactions hold back or have removed, unless the pattern asks for names with a dot. Unlike a
-        shell's, the `*` of fsspec matches these."""
+        """Glob, omitting the hidden files of transactions unless the pattern asks for dot files.
+
+        Unlike the shell's, fsspec's `*` matches a leading dot.
+        """
         found = await super()._glob(path, maxdepth=maxdepth, **kwargs)
         pattern = self._strip_protocol(path)
         plain = len(os.path.dirname(re.split(r"[*?\[]", pattern)[0]).rstrip("/"))
@@ -209,22 +214,24 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         return {name: found[name] for name in shown} if isinstance(found, dict) else shown
 
     async def _is_there(self, path: str) -> bool:
-        """Also a symlink that leads nowhere."""
+        """Return whether a path exists, counting dangling symlinks."""
         try:
             await self._vol.lstat(self._seen(path))
         except (FileNotFoundError, NotADirectoryError):
             return False
         return True
 
-    # --- as the local filesystem of fsspec -------------------------------------------------------------------------
+    # --- as in fsspec's LocalFileSystem ----------------------------------------------------------------------------
 
     def link(self, src: str, dst: str) -> None:
-        """Give the file `src` the name `dst`, too."""
+        """Create `dst` as a hard link to `src`. The errors are those of `Volume.link`."""
         self.volume.link(self._strip_protocol(src), self._strip_protocol(dst))
 
     def symlink(self, src: str, dst: str) -> None:
-        """Make a symlink at `dst` that leads to `src`, told from the root. `fs.volume.symlink` also makes relative
-        ones, which lead to the same file in a mount."""
+        """Create a symlink at `dst` whose target is `src` as an absolute path in the volume.
+
+        Use `fs.volume.symlink` for a relative link, which also resolves to the same file in a mount.
+        """
         self.volume.symlink(self._strip_protocol(src), self._strip_protocol(dst))
 
     def islink(self, path: str) -> bool:
@@ -232,7 +239,7 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         return found is not None and S_ISLNK(found.st_mode)
 
     def lexists(self, path: str, **kwargs: Any) -> bool:
-        """Also a symlink that leads nowhere."""
+        """Return whether a path exists, counting dangling symlinks."""
         return self._lstat(path) is not None
 
     def _lstat(self, path: str) -> os.stat_result | None:
@@ -244,9 +251,9 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
     def chmod(self, path: str, mode: int) -> None:
         self.volume.chmod(self._strip_protocol(path), mode)
 
-    # --- copies of several -----------------------------------------------------------------------------------------
+    # --- copying several files -------------------------------------------------------------------------------------
 
-    # fsspec takes a name such as `Rome [2019]` for a pattern, but the names in two lists as they are.
+    # fsspec treats a name such as `Rome [2019]` as a pattern, but takes names literally if given two lists.
 
     async def _copy(self, path1: Any, path2: Any, recursive: bool = False, **kwargs: Any) -> None:
         if isinstance(path2, str) and (sources := await self._named(path1, recursive, kwargs)):
@@ -272,12 +279,12 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         await super()._get(rpath, lpath, recursive=recursive, **kwargs)
 
     async def _named(self, path: Any, recursive: bool, options: Mapping[str, Any]) -> list[str]:
-        """What is to be copied, if the path looks like a pattern and is a name. Otherwise nothing."""
+        """Return the paths to copy if `path` looks like a pattern but exists literally. Otherwise return `[]`."""
         if not looks_like_a_pattern(path) or not await (self._exists if recursive else self._isfile)(path):
             return []
         return await self._expand_path(path, recursive, options.get("maxdepth"), assume_literal=True)
 
 
 def _goes_into(source: str, target: str, is_directory: bool) -> bool:
-    """As fsspec has it: a slash behind the source means what is in it."""
+    """Return whether the source goes inside the target. As in fsspec, a trailing slash means its contents."""
     return (is_directory or target.endswith("/")) and not source.endswith("/")

@@ -1,6 +1,6 @@
-"""The storage options of the fsspec filesystem, each as the type that it needs.
+"""Type conversion for the storage options of the fsspec file system.
 
-A configuration file of fsspec gives all of them as text, so text is read where it has one meaning.
+fsspec's configuration files give every option as a string, so strings are parsed where that is unambiguous.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from .opening import seconds
 
 
 def flag(name: str, value: object) -> bool:
-    """TypeError: a text that is neither a yes nor a no."""
+    """Convert a value to bool. Raise TypeError for a string that is not a boolean."""
     try:
         return boolean.read(value) if isinstance(value, str) else bool(value)
     except ValueError:
@@ -40,11 +40,11 @@ _READERS: Mapping[str, Callable[[Any], object]] = {
     "asynchronous": lambda value: flag("asynchronous", value),
 }
 OPTIONS = tuple(_READERS)
-"""In the order of the arguments of the filesystem."""
+"""The option names, in the order of the constructor's parameters."""
 
 
 def usable(options: Mapping[str, Any]) -> dict[str, Any]:
-    """TypeError: an option is of a type that has no one meaning."""
+    """Convert each known option to its type. Raise TypeError if that is ambiguous or impossible."""
     return {
         name: value if value is None or name not in _READERS else _READERS[name](value)
         for name, value in options.items()

@@ -1,5 +1,8 @@
-"""fsspec starts the copies of a list all at once. Those that share a path have to follow each other: otherwise
-`cp(["1", "0"], ["2", "1"])` would empty `1` while it is read, and two files for one name would be mixed."""
+"""Ordering of copies that share a path.
+
+fsspec runs the copies of a list concurrently. Without ordering, `cp(["1", "0"], ["2", "1"])` would truncate `1` while
+it is being read, and two sources for one target would be interleaved.
+"""
 
 from __future__ import annotations
 
@@ -9,15 +12,15 @@ from contextlib import asynccontextmanager
 
 
 class CopiesInOrder:
-    """For coroutines on the loop of the volume."""
+    """A FIFO queue of copies per path. Use it only on the volume's event loop."""
 
     def __init__(self) -> None:
         self._under_way: dict[Hashable, dict[asyncio.Event, None]] = {}
-        """By path, the copies that use it, the oldest first. Each event is set at the end of its copy."""
+        """By path, the copies that use it, oldest first. Each event is set when its copy ends."""
 
     @asynccontextmanager
     async def turn(self, *paths: Hashable) -> AsyncIterator[None]:
-        """Wait for the copies that have begun before, and use one of these paths."""
+        """Wait for all earlier copies that use any of these paths."""
         own, earlier = asyncio.Event(), list[asyncio.Event]()
         for path in set(paths):
             copies = self._under_way.setdefault(path, {})

@@ -1,4 +1,4 @@
-"""Who has begun a transaction: a thread, or a task in it."""
+"""The owner of a transaction: the thread or task that began it."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from volgraph.graph.futures import running_loop
 
 
 def stack_of(frame: FrameType | None) -> list[FrameType]:
-    """A function that runs, and all that have called it, the innermost first.
+    """Return a frame and all its callers, innermost first.
 
-    No generator: Ctrl-C is lost if it comes while Python closes one that was not read to its end."""
+    This is not a generator, because Ctrl-C is lost if it arrives while Python closes an unfinished one.
+    """
     stack = []
     while frame is not None:
         stack.append(frame)
@@ -24,9 +25,10 @@ def stack_of(frame: FrameType | None) -> list[FrameType]:
 
 
 class Owner:
-    """The thread or task that makes this object.
+    """The thread or task that created this object.
 
-    A task is known by its outermost coroutine: that holds for asyncio and trio, and other threads can see it."""
+    A task is identified by its outermost coroutine, which works for asyncio and trio and is visible to other threads.
+    """
 
     def __init__(self) -> None:
         self._process, self._thread = os.getpid(), threading.get_ident()
@@ -43,7 +45,7 @@ class Owner:
         return self._task is not None and self._task.done()
 
     def runs_in(self, thread: int, frame: FrameType) -> bool:
-        """Is it this owner who runs a function of a thread?"""
+        """Return whether a frame of the given thread belongs to this owner."""
         is_its_thread = self.is_in_this_process and thread == self._thread
         return is_its_thread and (self._coroutine is None or self._coroutine in stack_of(frame))
 

@@ -14,8 +14,11 @@ PROTOCOL = "volgraph"
 
 
 def divided(url: str) -> tuple[str | None, str]:
-    """Spec and path of a URL. The first `:/` divides them; in `gluster://HOST/ID:/path`, which needs no `volgraph://`
-    in front, it is the second. `SPEC:` alone is the root: programs put `/path` behind it."""
+    """Split a URL into spec (None if absent) and path.
+
+    The first `:/` separates them, or the second in `gluster://HOST/ID:/path`, which needs no `volgraph://` prefix. A
+    bare `SPEC:` is the root, because applications append `/path` to it.
+    """
     prefix = f"{PROTOCOL}://"
     if not url.startswith((prefix, SCHEME)):
         return None, url
@@ -27,12 +30,12 @@ def divided(url: str) -> tuple[str | None, str]:
 
 
 def url_of(spec: str, path: str) -> str:
-    """The text of a spec has no place in a URL."""
+    """Build the URL of a path. A spec given as text is omitted."""
     return f"{PROTOCOL}://{path}" if "\n" in spec else f"{PROTOCOL}://{spec}:{path}"
 
 
 def whole(spec: object) -> str:
-    """A path that means the same in every process; the text of a spec and `gluster://` do already. TypeError."""
+    """Make a spec's path absolute. Spec text and `gluster://` URLs are unchanged; other types raise TypeError."""
     if not isinstance(spec, str | bytes | os.PathLike):
         raise TypeError(
             f"spec is a path, the text of a spec, or gluster://HOST/VOLUME: write 'mirror.vol', not {spec!r:.80}"
@@ -42,18 +45,21 @@ def whole(spec: object) -> str:
 
 
 def is_same(spec: object, other: object) -> bool:
-    """Do the two name one volume? A relative path and an absolute one may, and a symlink."""
+    """Return whether two specs are the same, after resolving relative paths and symlinks."""
     return os.path.realpath(whole(spec)) == os.path.realpath(whole(other))
 
 
 def spec_of_chain(url: str) -> str | None:
-    """The spec in a URL that may have other filesystems on top: `simplecache::volgraph://SPEC:/path`."""
+    """Return the spec in a possibly chained URL, such as `simplecache::volgraph://SPEC:/path`."""
     return next((spec for each in url.split("::") if (spec := divided(each)[0]) is not None), None)
 
 
 class SpecOfUrl(str):
-    """The spec that a URL names. If the caller gives the option `spec`, too, fsspec asks whether the two differ, and a
-    difference would end in a TypeError that names neither."""
+    """The spec named by a URL.
+
+    If the caller also passes the `spec` option, fsspec compares the two. A mismatch would end in a TypeError that names
+    neither, so the comparison raises a clearer error.
+    """
 
     __slots__ = ()
     __hash__ = str.__hash__
@@ -67,7 +73,7 @@ class SpecOfUrl(str):
 
 
 def outermost(paths: Iterable[str]) -> list[str]:
-    """Without those that lie below another one, as they are moved or removed with that."""
+    """Drop the paths that are below another one, since they are moved or removed with it."""
     found: dict[str, None] = {}
     for path in sorted(paths):
         if not any(str(above) in found for above in PurePosixPath(path).parents):
@@ -80,13 +86,12 @@ def looks_like_a_pattern(path: object) -> bool:
 
 
 def only_stars(pattern: str) -> str:
-    """The pattern in which `?` and `[` stand for themselves."""
+    """Escape a pattern so that only `*` is special."""
     return "*".join(map(escape, pattern.split("*")))
 
 
 def with_named_directory(pattern: str) -> Iterator[tuple[str, str]]:
-    """Each directory in a pattern that may be a name though it looks like a pattern, the longest first; and the pattern
-    in which it stands for itself."""
+    """Yield each directory prefix that could be a literal name, longest first, and the pattern with it escaped."""
     above = pattern
     while has_magic(above := above.rpartition("/")[0]):
         if "*" not in above:
@@ -94,15 +99,19 @@ def with_named_directory(pattern: str) -> Iterator[tuple[str, str]]:
 
 
 def copied_to(top: str, sources: list[str], target: str, into: bool) -> list[str]:
-    """The new path of each of the `sources`, which are `top` and what lies below it. `into`: the target is the
-    directory that gets `top`."""
+    """Return the destination of each of `sources`, which are `top` and its descendants.
+
+    With `into`, `top` is placed inside the target directory.
+    """
     new_top = os.path.join(target, os.path.basename(top)) if into else target.rstrip("/")
     return [new_top + each.removeprefix(top) or "/" for each in sources]
 
 
 def refuse_loss(sources: list[str], targets: list[str]) -> None:
-    """Before anything is moved. EINVAL: two files would get one name, or one the name of another that is still to be
-    moved. Either way one of them would be lost."""
+    """Raise EINVAL if a set of moves would lose a file. Call this before moving anything.
+
+    That happens if two files get the same name, or one gets the name of another source.
+    """
     moved = [(old, new) for old, new in zip(sources, targets, strict=True) if old != new]
     taken = set(sources)
     for _, new in moved:

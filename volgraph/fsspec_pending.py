@@ -1,4 +1,4 @@
-"""What a transaction and the blocks inside it have changed so far, by path."""
+"""The uncommitted changes of a transaction and its nested blocks, by path."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Pending:
         self._removed_temps: set[str] = set()
         self._written_temps: dict[str, Held] = {}
         self._unlisted: set[Held] = set()
-        """Those of which a listing has shown only the hidden name."""
+        """The writes that a listing has shown only under their hidden name."""
 
     def add(self, change: Held | Removed) -> None:
         if isinstance(change, Held):
@@ -28,23 +28,22 @@ class Pending:
             self._removed_temps.add(change.temp)
 
     def has_removed(self, removed: Removed) -> None:
-        """What was written there before counts no more."""
+        """Cancel the earlier writes at or below a removed path."""
         removed.written = self._within(removed.path) if removed.is_directory else self._at(removed.path)
-        if (held := self._written_temps.get(removed.path)) is not None and held.is_whole:  # as a listing has named it
+        if (held := self._written_temps.get(removed.path)) is not None and held.is_whole:  # removed by its hidden name
             removed.written.append(held)
         for each in removed.written:
             each.is_whole = False
 
     def refuse_to_use(self, path: str) -> None:
-        """EOPNOTSUPP if something at or below this path changes at the end: a copy or a move would take the old
-        state."""
+        """Raise EOPNOTSUPP if anything at or below `path` changes on commit. A copy or move would miss that."""
         removed = [each for each in self._removed if each.is_hidden and _is_below(each.path, path)]
         for waiting in [each.path for each in self._within(path)] + [each.path for each in removed]:
             later = "Is changed at the end of the transaction: move or copy it after that"
             raise OSError(errno.EOPNOTSUPP, later, waiting)
 
     def was_listed(self, entry: str) -> None:
-        """The block has seen this entry of a directory, by its name on the volume."""
+        """Record that a listing has shown this entry under its real name in the volume."""
         if (held := self._written_temps.get(entry)) is not None:
             self._unlisted.add(held)
 
@@ -52,7 +51,7 @@ class Pending:
         return temp in self._removed_temps
 
     def newest(self, path: str) -> str:
-        """Where the contents lie that a file is going to have. EOPNOTSUPP: in two places."""
+        """Return the path that holds a file's pending contents. Raise EOPNOTSUPP if an append is pending."""
         for held in self._at(path)[-1:]:
             if "a" in held.mode:
                 raise OSError(errno.EOPNOTSUPP, "Is added to at the end of the transaction: read it after that", path)
@@ -60,7 +59,7 @@ class Pending:
         return path
 
     def listed_as(self, entry: str) -> str | None:
-        """The path that an entry of a directory is going to have. None: it is going to be gone."""
+        """Return the path that an entry will have after the commit, or None if it will be gone."""
         held = self._written_temps.get(entry)
         path = entry if held is None else held.path
         whole = [each.temp for each in self._at(path) if "a" not in each.mode]

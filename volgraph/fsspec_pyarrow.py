@@ -1,7 +1,7 @@
-"""What pyarrow needs of a filesystem beyond fsspec: to know for whom its threads work, and listings that are whole.
+"""pyarrow support: attributing its worker threads to a caller, and consistent listings.
 
-pyarrow writes a dataset in threads of its own, which Python has not started, and which have no context variables. Only
-the object that pyarrow has wrapped around the filesystem leads to the thread that waits for them.
+pyarrow writes a dataset from native threads, which have no context variables. The only link to the thread that waits
+for them is the handler object that pyarrow wraps around the file system.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from .errors import TRIES_MAX
 from .fsspec_owners import stack_of
 
 WRITERS = {("pyarrow.dataset", "write_dataset"), ("pyarrow.fs", "copy_files")}
-"""The functions that let these threads write."""
+"""The functions that write through these threads."""
 
 
 def waiting_for_this_thread() -> dict[int, FrameType]:
-    """The calls of `WRITERS` that this thread may be working for, by their threads. Empty, unless it is of pyarrow."""
+    """Return, by thread, the `WRITERS` calls that this thread may be serving. Only pyarrow's threads have any."""
     module = sys.modules.get("pyarrow.fs")
     outermost = stack_of(sys._getframe(1))[-1]
     if module is None or outermost.f_globals is not vars(module):
@@ -43,8 +43,11 @@ def _wraps(module: ModuleType, value: object, handler: object) -> bool:
 
 
 def of_one_folder_for_pyarrow(find: Callable[..., Any]) -> Callable[..., Any]:
-    """To fsspec's `find`, a folder that is gone is empty. pyarrow would read a table without rows, or with some of
-    them, if another program moves it meanwhile. So it gets ENOENT, or all that is in one and the same folder."""
+    """Wrap `find` so that pyarrow gets either ENOENT or the full listing of one and the same directory.
+
+    fsspec's `find` treats a missing directory as empty. If another client moved it during the listing, pyarrow would
+    read a table with some or all rows missing.
+    """
 
     @wraps(find)
     def found(fs: Any, path: str, *args: Any, **kwargs: Any) -> Any:

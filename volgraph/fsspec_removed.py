@@ -15,7 +15,7 @@ from .volume_sync import VolumeSync
 
 
 class Removed:
-    """A file, or a directory with all that is in it."""
+    """A removed file, or a removed directory with its contents."""
 
     def __init__(self, shared: SharedVolume, volume: VolumeSync, path: str, is_directory: bool) -> None:
         self.shared, self.volume, self.path, self.is_directory = shared, volume, path, is_directory
@@ -23,17 +23,21 @@ class Removed:
         self.leave = shared.in_use_by(self)
         self.is_hidden = True
         self.written: list[Held] = []
-        """What the transaction had written there. It counts again if only the removal is taken back."""
+        """The transaction's earlier writes there. They apply again if only the removal is rolled back."""
         self.displaced: dict[str, str] = {}
-        """What cannot be put back, as something else has its name: where it lies, and that name."""
+        """What cannot be restored because its name is taken, as a map from current to original path."""
 
     def commit(self) -> None:
-        """EIO: a file is in conflict. It gets its name back if that is free: a person has to see it to decide."""
+        """Delete the hidden entry.
+
+        Raise EIO if a file is in conflict. The entry then gets its name back if that is free, because the operator must
+        see it to resolve it.
+        """
         try:
             is_dir = S_ISDIR(self.volume.lstat(self.temp).st_mode)
             (self.volume.rmtree if is_dir else self.volume.unlink)(self.temp)
         except FileNotFoundError:
-            pass  # it has gone with its folder
+            pass  # removed along with its parent
         except CopiesDiffer:
             if self._found(self.path) is None:
                 self.volume.rename(self.temp, self.path)
@@ -43,7 +47,7 @@ class Removed:
         self.leave()
 
     def discard(self) -> None:
-        """EEXIST: something is `displaced`."""
+        """Restore the entry. Raise EEXIST if anything is `displaced`."""
         while self.written:
             self.written.pop().is_whole = True
         self.displaced.clear()
@@ -54,7 +58,7 @@ class Removed:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
 
     def _put_back(self, old: str, new: str) -> None:
-        """A folder may have been made anew meanwhile."""
+        """Move `old` back to `new`, merging if a directory has been created there since."""
         before, now = self._found(old), self._found(new)
         if before is None:
             return

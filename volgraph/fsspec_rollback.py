@@ -1,4 +1,4 @@
-"""Taking back the changes of a transaction. What stays hidden is named with its command, and tried again later."""
+"""Transaction rollback. Whatever cannot be undone is reported with a recovery command and retried later."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Change: TypeAlias = Held | Removed
 log = logging.getLogger("volgraph")
 
 NEEDLESS_MAX = 10
-"""A message names this many hidden files that only take room. It names every file that has to be put back."""
+"""How many leftover hidden files a message lists. Files that need restoring are always listed."""
 AGAIN = (
     "This program tries again with each call on the volume. If it ends before, type the commands in this order, but"
     " first move away whatever has taken one of these names."
@@ -28,7 +28,7 @@ DONE = "The transaction is taken back now: what was to be tried again needs no c
 
 
 def take_back(changes: deque[Change]) -> OSError | None:
-    """The last one first. Those that fail stay in `changes`, and the first error is returned."""
+    """Undo changes, newest first. Those that fail stay in `changes`; return the first error, or None."""
     failed: OSError | None = None
     left: deque[Change] = deque()
     hidden = set[str]()
@@ -36,7 +36,7 @@ def take_back(changes: deque[Change]) -> OSError | None:
         while changes:
             each = changes[-1]
             try:
-                if hidden and any(_lies_in(path, hidden) for path in _paths(each)):  # it would seem done
+                if hidden and any(_lies_in(path, hidden) for path in _paths(each)):  # it would falsely succeed
                     left.appendleft(each)
                 else:
                     each.discard()
@@ -60,18 +60,18 @@ def _lies_in(path: str, tops: set[str]) -> bool:
 
 
 def put_off(changes: Iterable[Change]) -> str:
-    """Leave changes to the next call on their volume. Returns what a person has to know of them."""
+    """Schedule changes to be undone by the next call on their volume. Return a message for the user."""
     left = [each for each in changes if isinstance(each, Held | Removed)]
     again = [each for each in left if not _is_displaced(each) and not each.volume.closed]
     for each in left:
-        each.leave()  # the way out of an outage may be an edit of the spec
+        each.leave()  # recovering from the outage may need a spec edit
     for shared in {each.shared for each in again}:
         shared.before_each_call(partial(_try_again, deque(each for each in again if each.shared is shared)))
     return "\n".join([_told(left), *[AGAIN] * bool(again)])
 
 
 def _try_again(changes: deque[Change]) -> bool:
-    """False: the outage goes on."""
+    """Retry a rollback. Return False if the volume is still unreachable."""
     failed = take_back(changes)
     if failed is not None and failed.errno == errno.ENOTCONN and not any(each.volume.closed for each in changes):
         return False
@@ -90,7 +90,7 @@ def _told(changes: list[Change]) -> str:
 
 
 def needless(changes: list[Held] | list[Removed]) -> Iterator[str]:
-    """Lines about hidden files that only take room."""
+    """Yield message lines about leftover hidden files that only waste space."""
     for each in changes[:NEEDLESS_MAX]:
         command = each.shared.words.command("rm", "-rf" if isinstance(each, Removed) else "-f", path=each.temp)
         yield f"  a hidden copy of {each.path} is not needed: {command}"

@@ -1,7 +1,7 @@
-"""`with fs.transaction:` all that a block writes and removes in one volume counts at its end, or not at all.
+"""`with fs.transaction:` applies a block's writes and removals in one volume at its end, or rolls them back.
 
-A context variable says which blocks a call is in. So it reaches the tasks that a block starts, and the threads in which
-zarr and dask work for it, but no other thread or task, whichever filesystem that uses.
+A context variable records which blocks a call is in. So a transaction covers the tasks that its block starts, and the
+threads that zarr and dask run for it, but no other thread or task, whichever file system that uses.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ FOR_WHOM = (
 LOOK_SECONDS = 0.001
 
 around: ContextVar[tuple[WholeTransaction, ...]] = ContextVar("around", default=())
-"""The blocks that this code runs in, or was started in; the innermost last."""
+"""The blocks that this code runs in or was started from, innermost last."""
 _open: dict[WholeTransaction, None] = {}
-"""All that have begun and not ended, in their order."""
+"""All open transactions, oldest first."""
 
 
 def blocks_here() -> tuple[WholeTransaction, ...]:
-    """As `around`, also in a thread of pyarrow. EBUSY: it cannot be told for whom that works."""
+    """Return `around`, or its equivalent in a pyarrow thread. Raise EBUSY if that thread's caller is ambiguous."""
     if (blocks := around.get()) or not _open:
         return blocks
     found = {
@@ -60,15 +60,17 @@ def blocks_here() -> tuple[WholeTransaction, ...]:
 
 
 def transaction_of(fs: Any) -> WholeTransaction | None:
-    """The one that a call takes part in, whichever filesystem of the volume has begun it. None in a forked process:
-    only its parent ends the transaction, so the child's files would stay hidden."""
+    """Return the current transaction on this volume, whichever of its file systems began it.
+
+    A forked child gets None: only the parent ends the transaction, so the child's files would stay hidden.
+    """
     blocks = [each for each in blocks_here() if each.state is not State.IDLE and each.owner.is_in_this_process]
     volume = fs._which_volume() if blocks else None
     return _last([each for each in blocks if each.volume == volume])
 
 
 def started_by_hand(fs: Any) -> WholeTransaction | None:
-    """The last one that `start` has begun on this filesystem, in whichever thread."""
+    """Return the latest transaction begun with `start` on this file system, in any thread."""
     return _last([each for each in list(_open) if each.fs is fs and each.function is None])
 
 
@@ -80,14 +82,16 @@ class State(Enum):
     IDLE = auto()
     OPEN = auto()
     STOPPED = auto()
-    """It is ending, or has failed. Work that it has started may change nothing: after Ctrl-C, zarr would write the rest
-    of the new array over the old one."""
+    """The transaction is ending or has failed, and work that it started may change nothing more.
+
+    Otherwise, after Ctrl-C, zarr would write the rest of the new array over the old one.
+    """
 
 
 class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no types
-    """Each `with` begins one. Inside another one it is a part of that, and hands over its changes at its end.
+    """A transaction. Each `with` begins a new one; a nested one hands its changes to the outer one at its end.
 
-    Ctrl-C may keep a transaction from ending. Then the next one takes back what it has left.
+    If Ctrl-C prevents a transaction from ending, the next one rolls back what it left.
     """
 
     files: deque[Change]
@@ -99,10 +103,10 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
         self.state = State.IDLE
         self.pending = Pending()
         self.function: FrameType | None = None
-        """Where its `with` stands."""
+        """The frame that contains the `with` statement."""
         self._outer: WholeTransaction | None = None
         self._entered: list[WholeTransaction] = []
-        """Those that a `with` on this object has begun. Threads and tasks get the same one from `fs.transaction`."""
+        """The blocks entered through this object, which threads and tasks share via `fs.transaction`."""
         self._under_way: set[object] = set()
         self._handing_over = threading.Lock()
 
@@ -130,7 +134,7 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
         self.state, _open[self] = State.OPEN, None
 
     def _is_abandoned(self, function: FrameType | None) -> bool:
-        """Does its owner begin another one, and not in a function that the block has called?"""
+        """Return whether this block was left without ending: its owner is beginning another outside it."""
         if not (self.owner.runs_here() or (self.owner.has_ended and self.state is State.OPEN)):
             return False
         return function is None or self.function not in stack_of(function.f_back)
@@ -142,13 +146,13 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
             raise OSError(errno.ECANCELED, TOO_LATE, path)
 
     def add(self, change: Change) -> None:
-        """Called before anything is made or hidden, as Ctrl-C may come at any moment."""
+        """Record a change. Call this before creating or hiding anything, as Ctrl-C can arrive at any moment."""
         self.files.append(change)
         self.pending.add(change)
 
     @contextmanager
     def making(self, change: Change) -> Iterator[None]:
-        """For coroutines on the loop of the volume: the transaction does not end in the middle of a change."""
+        """Record a change and keep the transaction from ending during it. Use on the volume's event loop."""
         self._under_way.add(change)
         try:
             self.refuse_if_stopped(change.path)
@@ -168,22 +172,22 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
         for each in blocks:
             is_left_over = each.state is not State.OPEN and (each.owner.runs_here() or each.owner.has_ended)
             if each is block or is_left_over:
-                with suppress(ValueError):  # another thread was faster
+                with suppress(ValueError):  # another thread got there first
                     self._entered.remove(each)
         if block is None or block.state is not State.OPEN:
             raise RuntimeError("another `with fs.transaction` of this function has ended this one: write only one")
         block._end(kind is None, error)
 
     def complete(self, commit: bool = True) -> None:
-        if self.state is State.IDLE:  # it has only files that were opened with `autocommit=False`
+        if self.state is State.IDLE:  # it only has files opened with `autocommit=False`
             self.owner = Owner()
         self._end(commit)
 
     def _end(self, commit: bool, cause: BaseException | None = None) -> None:
-        """`cause`: the error that ends the block. It gets a note about what stays hidden."""
+        """Commit or roll back. `cause` is the exception ending the block, which gets a note about leftovers."""
         if not self.owner.is_in_this_process:
             return
-        # An owner that is not here still has the block around it, and must be able to go on.
+        # If another thread ends it, the owner still has the block in its context and must be able to continue.
         after = State.STOPPED if self.state is State.OPEN and self.owner.runs_here() else State.IDLE
         others, failed = tuple(each for each in around.get() if each is not self), None
         try:
@@ -215,7 +219,10 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
             time.sleep(LOOK_SECONDS)
 
     def _handed_over(self) -> bool:
-        """False: there is no block around this one, or none any more. ECANCELED: that has failed meanwhile."""
+        """Pass the changes to the enclosing block. Return False if there is none, or nothing to pass.
+
+        Raise ECANCELED if the enclosing block has failed.
+        """
         outer = self._outer
         while outer is not None and outer.state is State.IDLE:
             outer = outer._outer
@@ -228,7 +235,7 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
         return True
 
     def _commit(self) -> None:
-        """What was removed goes last: after an error it is put back."""
+        """Commit the writes first and the removals last, so that an error can still restore what was removed."""
         written = [each for each in self.files if not isinstance(each, Removed)]
         close_whole(each for each in written if isinstance(each, Held) and each.is_whole)
         paths = list(dict.fromkeys(each.path for each in written))
@@ -255,7 +262,7 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
             raise
 
     def _tell(self, error: BaseException | None) -> None:
-        """Also in the log: the program may catch the error."""
+        """Defer the remaining rollback and report it. It is also logged, since the error may be caught."""
         told = put_off(self.files)
         self.files.clear()
         log.warning("%s", told)

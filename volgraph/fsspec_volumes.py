@@ -1,5 +1,4 @@
-"""The open volume of a filesystem. It follows its spec: after an edit that changes what the spec means, the next call
-opens the volume anew."""
+"""The open volume behind a file system. If an edit changes the spec's meaning, the next call reopens it."""
 
 from __future__ import annotations
 
@@ -35,31 +34,35 @@ NAMED_MAX = 3
 
 
 class NoVolume(OSError):
-    """There is no such spec, or no such volume at the server.
+    """The spec does not exist, or the server has no such volume.
 
-    This is no `FileNotFoundError`: pyarrow and zarr take that for a file that is not there, and show their own message
-    in place of this one."""
+    This is deliberately not a `FileNotFoundError`, which pyarrow and zarr would take for a missing file and replace
+    with their own message.
+    """
 
 
 @define(eq=False)
 class Opened:
-    """A volume, the state in which the file of its spec was last seen, and what that file means."""
+    """An open volume, with the last seen stat signature of its spec file and the graph that the spec describes."""
 
     volume: VolumeSync
     version: object
     meaning: object
     users: WeakSet[object] = field(init=False, factory=WeakSet)
-    """Calls and transactions that are under way."""
+    """The calls and transactions in progress."""
 
     def is_closed(self, if_unused: bool = False) -> bool:
-        """`if_unused`: close it, unless it has users or open files."""
+        """Return whether the volume is closed. With `if_unused`, first close it if it has no users or open files."""
         if if_unused and not self.volume.closed and not self.uses():
             self.volume.close()
         return self.volume.closed
 
     def uses(self) -> list[str]:
-        """The open files, and calls. Files that the program has dropped are closed before: their buffers leave that to
-        the next call on the volume, and after an edit there is none."""
+        """Describe what still uses the volume: its open files, or else calls.
+
+        Files that the application has dropped are closed first. Their buffers defer that to the next call on the
+        volume, which never comes after a spec edit.
+        """
         self.volume._catch_up()
         files = [os.fsdecode(file.name) for file in self.volume._wrapped._files]
         return files or ["a call or a transaction"] * bool(self.users)
@@ -67,26 +70,26 @@ class Opened:
 
 @define(eq=False)
 class SharedVolume:
-    """What all filesystems of one process share that were made with the same arguments."""
+    """The state shared by all file systems in a process that were created with the same arguments."""
 
     spec: str
     top: str | None
     wait: float | None
     params: Mapping[str, str | int]
     _opened: list[Opened] = field(init=False, factory=list)
-    """The newest comes last. Those before it are of an earlier state of the spec, and still in use."""
+    """Newest last. Earlier ones belong to previous versions of the spec and are still in use."""
     _opening: threading.Lock = field(init=False, factory=threading.Lock)
     _unfinished: list[Callable[[], bool]] = field(init=False, factory=list)
 
     @property
     def words(self) -> SpecWords:
-        """The spec as a command takes it."""
+        """The spec and its options, as a command line names them."""
         options = [word for name, value in self.params.items() for word in ("--set", f"{name}={value}")]
         options += ["--top", self.top] if self.top else []
         return SpecWords("SPEC" if "\n" in self.spec else self.spec, options)
 
     def before_each_call(self, work: Callable[[], bool]) -> None:
-        """Until it answers that it is finished."""
+        """Run `work` before each call, until it returns True."""
         self._unfinished.append(work)
 
     def _finish(self) -> None:
@@ -95,7 +98,7 @@ class SharedVolume:
                 self._unfinished.remove(work)
 
     def ready(self) -> Opened | None:
-        """The volume, unless `open` has something to do first."""
+        """Return the current volume, or None if `open` has work to do first."""
         if (call := _call.get(None)) is not None and call[0] is self:
             return call[1]
         if self._unfinished and all(each.volume._portal.loop is not running_loop() for each in self._opened):
@@ -109,7 +112,7 @@ class SharedVolume:
         return None
 
     def open(self) -> Opened:
-        """EBUSY: an edited spec needs disks that files of the volume before still use."""
+        """Open or reopen the volume. Raise EBUSY if an edited spec needs bricks that the old volume still uses."""
         try:
             return self._open()
         except FileNotFoundError as error:
@@ -117,7 +120,7 @@ class SharedVolume:
         except OSError as error:
             if error.errno != errno.EBUSY or not self._opened:
                 raise
-        gc.collect()  # a file that the program has dropped may be open until then
+        gc.collect()  # a dropped file may stay open until it is collected
         return self._open()
 
     def _open(self) -> Opened:
@@ -126,10 +129,10 @@ class SharedVolume:
             if (found := self._up_to_date()) is not None:
                 return found
             version = self._version()
-            meaning = None if version is None else self._meaning()  # a spec that is half saved closes nothing
+            meaning = None if version is None else self._meaning()  # first, so that a half-saved spec closes nothing
             for last in self._opened[-1:]:
                 if not last.is_closed() and last.meaning == meaning:
-                    last.version = version  # only this volume may know which of its copies is behind
+                    last.version = version  # keep it: only this volume may know which replica is stale
                     return last
             self._opened = [each for each in self._opened if not each.is_closed(if_unused=True)]
             try:
@@ -144,8 +147,10 @@ class SharedVolume:
             return self._opened[-1]
 
     def run(self, work: Callable[[VolumeSync], R]) -> R:
-        """All steps of the work use one volume, also if the spec is edited meanwhile. It has a context of its own:
-        nothing has to be taken back there, and an interrupt could prevent that."""
+        """Run `work` against a single volume, even if the spec is edited meanwhile.
+
+        It runs in a copied context, so there is no context variable to reset, which an interrupt could prevent.
+        """
         opened, context = self.ready() or self.open(), copy_context()
         context.run(_call.set, (self, opened))
         opened.users.add(token := Token())
@@ -156,7 +161,7 @@ class SharedVolume:
 
     @contextmanager
     def call(self, opened: Opened) -> Iterator[None]:
-        """The same for coroutines, which an interrupt ends only where they wait."""
+        """Like `run`, for coroutines, which can be interrupted only at an `await`."""
         call = _call.set((self, opened))
         opened.users.add(token := Token())
         try:
@@ -166,7 +171,7 @@ class SharedVolume:
             _call.reset(call)
 
     def in_use_by(self, user: object) -> Callable[[], None]:
-        """Keep the volume of the call under way open, until the answer is called or the user is gone."""
+        """Keep the current call's volume open until the returned function is called or `user` is collected."""
         users = _call.get()[1].users
         users.add(user)
         return partial(users.discard, user)
@@ -180,11 +185,11 @@ class SharedVolume:
             each.volume.close()
 
     def _meaning(self) -> object:
-        """The same for all ways to write one graph. SpecError."""
+        """Return a value that is equal for all specs of the same graph. May raise `SpecError`."""
         return {node.name: _meaning_of(node) for node in graph_of(self.spec, self.top, self.params).nodes}
 
     def _version(self) -> object:
-        """None for a spec without a file, and for a file that is gone: its volume stays as it is."""
+        """Return the spec file's stat signature, or None if there is no file. The volume is then kept as it is."""
         try:
             found = os.stat(self.spec)
         except (OSError, ValueError):
@@ -199,8 +204,8 @@ def _meaning_of(node: Translator) -> object:
 
 
 class Token:
-    """Stands for a call."""
+    """Represents a call in `Opened.users`."""
 
 
 _call: ContextVar[tuple[SharedVolume, Opened]] = ContextVar("call")
-"""The call that is under way here, and its volume."""
+"""The call in progress in this context, and its volume."""

@@ -1,7 +1,7 @@
-"""Callers that ask servers for paths at the same time share one message (see `graph/glances.py`).
+"""Batching of concurrent path resolutions into one message to the servers.
 
-A caller that is alone sends its question at once. One that has company waits for the rest of this turn of the event
-loop, and takes along the questions that come meanwhile. So no answer is older than its question.
+A lone caller sends its query immediately. If others are waiting too, it waits until the end of this event loop
+iteration and includes the queries that arrive meanwhile. So no result is older than its query.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ NO_ANSWERS: Seen = [None] * PATHS_MAX
 class GatheredGlances:
     caller: Caller
     _callers: int = field(init=False, default=0)
-    """How many are waiting for their answers."""
+    """The number of callers waiting for results."""
     _unsent: list[tuple[Gfid, bytes]] | None = field(init=False, default=None)
-    """The questions that will leave next."""
+    """The batch that will be sent next."""
     _answers: ReplyFuture[Seen] = field(init=False)
-    """The answers to these."""
+    """The results of that batch."""
 
     @property
     def are_taken(self) -> bool:
-        """Does the volume take such questions now?"""
+        """Whether the volume currently supports batched resolution."""
         return self._unsent is not None or self.caller.graph.top.takes_glances
 
     async def at(self, parent: Gfid, path: bytes) -> Iatt | None:
-        """What stands at a path whose last name is in this directory. None: the caller has to look it up."""
+        """Resolve a path whose last component is in `parent`. None means that the caller must use lookups."""
         self._callers += 1
         try:
             unsent = self._unsent
@@ -46,14 +46,14 @@ class GatheredGlances:
             self._callers -= 1
 
     async def at_each(self, paths: Paths) -> Seen:
-        """The same for several paths of one caller, which have a message of their own."""
+        """Resolve several paths of one caller, in a message of their own."""
         try:
             return await self.caller.graph.top.glances(self.caller.call, paths)
         except OSError:
             return NO_ANSWERS
 
     async def _gathered(self, paths: list[tuple[Gfid, bytes]]) -> Seen:
-        """Ask for these paths, and for those that others add. If this caller is cancelled, the others get no answer."""
+        """Send these paths and any that others add. If this caller is cancelled, the others get None."""
         answers: ReplyFuture[Seen] = ReplyFuture()
         self._unsent, self._answers = paths, answers
         try:

@@ -1,7 +1,7 @@
-"""`Health`: is all well with a volume, and what does a person type if not?
+"""`Health`: a verdict on a volume, with the commands that fix its problems.
 
-It is judged from the states of the nodes alone. So a program that got them from another process judges as the owner of
-the volume does, and names the spec as its own user has typed it.
+The verdict depends only on the node states. So a process that received them from the owner reaches the same verdict,
+while naming the spec as its own user did.
 """
 
 from __future__ import annotations
@@ -28,16 +28,19 @@ if TYPE_CHECKING:
     from volgraph.graph import Graph
 
 Verdict: TypeAlias = Literal["healthy", "degraded", "healing", "conflicts", "down"]
-"""The later ones are said first, if several are true."""
+"""In order of increasing severity. If several apply, the most severe wins."""
 VERDICTS: tuple[Verdict, ...] = get_args(Verdict)
 FULL = "full"
-"""The word in `NodeStatus.health` of a brick whose disk is full."""
+"""The entry in `NodeStatus.health` for a brick whose disk is full."""
 
 
 @frozen
 class Health:
-    """How a volume is. `sentence` says it to a person, and begins with the verdict. `tree` has the state of each node,
-    from the top down."""
+    """The health of a volume, as returned by `Volume.health`.
+
+    `verdict` is healthy, degraded, healing, conflicts or down. `sentence` summarises the findings for the user. `tree`
+    is the status of the top node and everything below it. `commands` are the suggested next steps.
+    """
 
     verdict: Verdict
     sentence: str
@@ -45,7 +48,7 @@ class Health:
     commands: tuple[NextCommand, ...] = ()
 
     def __str__(self) -> str:
-        """What `volgraph status` prints."""
+        """Return the text that `volgraph status` prints."""
         from volgraph.graph.render import Strokes
 
         from .commands.health_lines import lines_of
@@ -54,29 +57,29 @@ class Health:
 
     @property
     def progress(self) -> HealProgress | None:
-        """Of all heals that are at work now."""
+        """The combined progress of all running heals, or None if there are none."""
         return progress_of(self.tree)
 
     @property
     def healed_at(self) -> float | None:
-        """When the last heal ended, in seconds since 1970; None: not known."""
+        """When the last heal ended, in seconds since the epoch, or None if unknown."""
         return max((node.healed_at for node in with_served(self.tree) if node.healed_at is not None), default=None)
 
     @property
     def compared_at(self) -> float | None:
-        """When all copies had been compared for the last time, byte by byte. None: not known of every mirror."""
+        """The oldest time at which a mirror was last fully compared, or None if unknown for any mirror."""
         times = [node.compared_at for node in with_served(self.tree) if node.is_mirror]
         known = [time for time in times if time is not None]
         return min(known) if known and len(known) == len(times) else None
 
     def as_json(self) -> dict[str, Any]:
-        """A value for `json.dumps`: the keys of the top node, and `verdict`, `sentence` and `commands`."""
+        """Return a JSON value with the keys of the top node, plus `verdict`, `sentence` and `commands`."""
         commands = [{"line": each.line, "purpose": each.purpose} for each in self.commands]
         return {**node_as_json(self.tree), "verdict": self.verdict, "sentence": self.sentence, "commands": commands}
 
     @classmethod
     def from_json(cls, told: object) -> Health:
-        """What `as_json` has made, perhaps in another process. EPROTO: it cannot be read."""
+        """Decode the output of `as_json`, possibly from another process. Raise EPROTO if it is malformed."""
         fields = Fields.of(told)
         verdict = fields.get("verdict", str, None)
         if verdict not in VERDICTS:
@@ -95,13 +98,15 @@ class Health:
 
 
 async def health_of(graph: Graph, spec: str = "SPEC", options: Sequence[str] = ()) -> Health:
-    """Ask every node of a running graph, or the program that has its disks. `spec` and `options` are put into the
-    commands: the name of the spec as the person has typed it, and options such as `--set`."""
+    """Query every node of a running graph, or the owner of its bricks, and return the health.
+
+    `spec` and `options` (such as `--set`) appear in the suggested commands, and should be as the user gave them.
+    """
     return judged(await state_of(graph), SpecWords(spec, options))
 
 
 def judged(tree: NodeStatus, spec: SpecWords) -> Health:
-    """The verdict on these states."""
+    """Derive the health from a status tree."""
     findings = sorted(_findings(tree, spec), key=lambda each: VERDICTS.index(each.verdict), reverse=True)
     if not findings:
         return Health("healthy", "healthy", tree)
@@ -112,15 +117,15 @@ def judged(tree: NodeStatus, spec: SpecWords) -> Health:
         sentence = words if verdict in ("healing", "conflicts") else f"{verdict}: {words}"
     commands = dict[object, NextCommand]()
     for each in (command for found in findings for command in found.commands):
-        commands.setdefault(each if each.host else each.line, each)  # each machine has to get its own
+        commands.setdefault(each if each.host else each.line, each)  # the same line may be needed on several hosts
     in_order = sorted(commands.values(), key=lambda each: not each.purpose.startswith(FIRST))
-    if any(" --accept " in each.line for each in in_order):  # `--adopt` is refused while a disk is kept out
+    if any(" --accept " in each.line for each in in_order):  # `--adopt` is refused while a disk is quarantined
         in_order.sort(key=lambda each: " --adopt " in each.line)
     return Health(verdict, sentence, tree, tuple(in_order))
 
 
 def nodes_of(tree: NodeStatus) -> list[NodeStatus]:
-    """Every node of one graph once, from the top down. What servers tell of their own volumes is left out."""
+    """Return each node of one graph once, top down, excluding the volumes behind servers."""
     found, todo = dict[str, NodeStatus](), deque([tree])
     while todo:
         node = todo.popleft()
@@ -131,9 +136,9 @@ def nodes_of(tree: NodeStatus) -> list[NodeStatus]:
 
 
 def with_served(tree: NodeStatus) -> list[NodeStatus]:
-    """The same, with the volumes behind servers."""
+    """Like `nodes_of`, but include the volumes behind servers."""
     found = nodes_of(tree)
-    for node in found:  # grows meanwhile
+    for node in found:  # the list grows during iteration
         found += nodes_of(node.behind) if node.behind is not None else ()
     return found
 
@@ -145,7 +150,7 @@ def is_tiered(tree: NodeStatus) -> bool:
 
 
 def progress_of(tree: NodeStatus) -> HealProgress | None:
-    """Of all heals that are at work now."""
+    """Return the combined progress of all running heals, or None."""
     at_work = [node.progress for node in with_served(tree) if node.progress is not None]
     if not at_work:
         return None
@@ -160,12 +165,12 @@ def progress_of(tree: NodeStatus) -> HealProgress | None:
     )
 
 
-# --- what is not well ------------------------------------------------------------------------------------------------
+# --- findings --------------------------------------------------------------------------------------------------------
 
 
 @frozen
 class Finding:
-    """One thing that is not well, or waits for a person, and what helps."""
+    """One problem or pending operator decision, with the commands that address it."""
 
     verdict: Verdict
     words: str
@@ -173,7 +178,7 @@ class Finding:
 
 
 def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
-    """The top first."""
+    """Yield the findings for a status tree, starting at the top."""
     nodes = nodes_of(tree)
     names = [node.name for node in nodes]
 
@@ -200,12 +205,13 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
         look = NextCommand(spec.command("heal", "--info"), "shows the versions, and the command that keeps each")
         yield Finding("conflicts", _counted(conflicts, "conflict"), (look,))
     if versions := _most_of(tree, lambda node: node.versions):
-        # A version may be newer than its file. So the command that removes them all stands below the list only.
+        # A conflict copy may be newer than its file, so the command that discards them all is shown only after the
+        # list.
         look = NextCommand(spec.command("heal", "--versions"), "lists them, and says how to keep one or the other")
         yield Finding("healthy", versions_wait(versions), (look,))
     for node in nodes:
         if node.progress is not None:
-            if full := [child.name for child in node.children if _is_full(child)]:  # no time can be told
+            if full := [child.name for child in node.children if _is_full(child)]:  # no time estimate is possible
                 words = f"{node.name} heals, and {' and '.join(full)} {'has' if len(full) == 1 else 'have'} no room"
                 yield found(words, "", _makes_room(spec), NextCommand(spec.command("heal"), "when there is room"))
             elif node.progress.fills:
@@ -235,8 +241,7 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
 
 
 def _most_of(node: NodeStatus, count: Callable[[NodeStatus], int]) -> int:
-    """How many files all mirrors of a tree count. Of a mirror of mirrors, both levels may count one and the same file.
-    Mirrors side by side have different ones."""
+    """Total a count over a tree. Nested mirrors may count the same file, so take the larger; siblings add up."""
     return max(count(node), sum(_most_of(child, count) for child in node.children))
 
 
@@ -296,7 +301,7 @@ def _is_forgotten(copy: NodeStatus) -> bool:
 
 
 def _without_dead_servers(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
-    """For a mirror that has a whole copy, but no quorum."""
+    """Suggest forgetting dead servers, for a mirror that has a complete replica but no quorum."""
     for node in nodes:
         if node.is_mirror and node.state != "up" and any(c.state == "up" and not c.kept_out for c in node.children):
             for child in node.children:
@@ -306,7 +311,7 @@ def _without_dead_servers(nodes: Sequence[NodeStatus], spec: SpecWords) -> Itera
 
 
 def _saves_read_only(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
-    """A mirror uses no disk that can only be read. That may be the last one with the files."""
+    """Suggest copying the files off a read-only disk. A mirror will not use it, but it may be the last one."""
     for node in nodes:
         for child in node.children if node.is_mirror and node.state != "up" else ():
             if MAKE_WRITABLE in child.way_back:
@@ -315,8 +320,10 @@ def _saves_read_only(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[N
 
 
 def _once_back(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
-    """For a copy that is kept out while the one is away that could fill it. This comes first: who forgets that one
-    instead loses all files that the other has not got."""
+    """Suggest bringing back the offline replica that could fill a quarantined one.
+
+    This is listed first, because forgetting that replica instead would lose every file that the other lacks.
+    """
     from volgraph.translators.cluster.afr.children.filling import NOT_COMPLETE
     from volgraph.translators.cluster.afr.children.identities import UNKNOWN
 
@@ -331,7 +338,7 @@ def _once_back(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCom
 
 
 def _new_names(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
-    """For a unify whose namespace was lost while a program has it open: that program takes no empty directory."""
+    """Suggest rebuilding a unify's lost namespace. A running client will not adopt an empty directory."""
     for node in nodes:
         if node.type in UNIFY and node.children and may_be_new(names := node.children[-1]):
             lost = f"only if the disk of {names.name} is lost for good: first unmount, and end all programs that use it"
@@ -339,19 +346,18 @@ def _new_names(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCom
 
 
 def missing_children(tree: NodeStatus) -> list[tuple[NodeStatus, NodeStatus]]:
-    """The copies and parts that are down or silent while the volume goes on without them, each with its parent. Not
-    those that a person has forgotten."""
+    """Return (parent, child) for each down or silent child of a cluster that is up, except forgotten ones."""
     clusters = [node for node in nodes_of(tree) if len(node.children) > 1 and node.state == "up"]
     return [(node, child) for node in clusters for child in node.children if child.state != "up" and not child.kept_out]
 
 
 def ways_back(away: NodeStatus) -> str:
-    """What a person does about a node that is away, and about those below it."""
+    """Return the remedies for an offline node and those below it."""
     return "; ".join(dict.fromkeys(each.way_back for each in nodes_of(away) if each.state != "up" and each.way_back))
 
 
 def _of_copies(node: NodeStatus, spec: SpecWords, found: Callable[..., Finding]) -> Iterator[Finding]:
-    """The copies of a mirror, or the parts of another cluster, that are away, kept out or behind."""
+    """Yield findings for a cluster's children that are offline, quarantined or stale."""
     heal = spec.command("heal")
     if node.is_mirror and (words := _too_few_have_room(node)):
         yield found(words, "", _makes_room(spec))
@@ -361,14 +367,14 @@ def _of_copies(node: NodeStatus, spec: SpecWords, found: Callable[..., Finding])
             since = "" if child.away_since is None else f" since {moment(child.away_since)}"
             way_back = child.way_back.replace(IN_SPEC, f"in {spec.name}")
             why = f" ({'; '.join(filter(None, (child.reason, way_back)))})" if child.reason else ""
-            # Else no waiting helps, and the sentence says what does.
+            # If the remedy is a spec edit, waiting does not help, and the message says what does.
             comes_back = way_back == child.way_back or ELSEWHERE in child.way_back
             again = [NextCommand(heal, f"when {child.name} is back")] if node.is_mirror and comes_back else []
-            if node.is_mirror and _was_replaced(child):  # what stands there is looked at within seconds
+            if node.is_mirror and _was_replaced(child):  # the new directory is checked within seconds
                 again = [
                     NextCommand(spec.command("status"), f"in a moment: tells whether {child.name} has its own disk")
                 ]
-            if child.kept_out:  # a heal leaves it out
+            if child.kept_out:  # a heal would skip it
                 why = f" (it was forgotten: leave it out of {spec.name})"
                 again = [NextCommand(spec.command("heal", "--accept", child.name), f"if {child.name} is found again")]
             if node.is_mirror and may_be_new(child):
@@ -383,7 +389,7 @@ def _of_copies(node: NodeStatus, spec: SpecWords, found: Callable[..., Finding])
             if not child.kept_out:
                 yield from _may_be_newer(node, child)
         elif child.kept_out and node.state != "up" and child.kept_out in node.reason:
-            continue  # the reason why the mirror is down says it
+            continue  # already part of the mirror's down reason
         elif child.kept_out:
             yield from _kept_out(node, child, what, spec)
         elif child.damaged and node.progress is None:
@@ -415,8 +421,11 @@ def _of_copies(node: NodeStatus, spec: SpecWords, found: Callable[..., Finding])
 
 
 def _kept_out(node: NodeStatus, child: NodeStatus, what: str, spec: SpecWords) -> Iterator[Finding]:
-    """A copy that waits for a person. If nothing is known of what stands there, its disk may only not be mounted: then
-    this comes first, as a new copy would be made on the disk of the system, and newer files would stay away."""
+    """Yield the findings for a quarantined child.
+
+    If its directory is unrecognised, the disk may just be unmounted. Mounting is then suggested first, because
+    accepting would create a new replica on the system disk and leave newer files offline.
+    """
     from volgraph.translators.cluster.afr.children.identities import UNKNOWN
 
     commands = tuple(commands_in(child.kept_out, [child.name], spec))
@@ -439,7 +448,7 @@ def _is_empty(mirror: NodeStatus) -> bool:
 
 
 def _short_of(copy: NodeStatus) -> int:
-    """How many bytes the disk lacks for what the copy misses."""
+    """Return how many more free bytes a replica needs for its pending heals."""
     return 0 if copy.free is None else max(copy.lacks - copy.free, 0)
 
 
@@ -448,8 +457,10 @@ def _is_full(copy: NodeStatus) -> bool:
 
 
 def _too_few_have_room(mirror: NodeStatus) -> str:
-    """A copy is full and another one away, so that less than a majority can take new files; "" if that is not so. Two
-    copies go on with one."""
+    """Describe a mirror in which full and offline replicas leave no majority for new files, or return "".
+
+    A mirror of two replicas can continue with one.
+    """
     up = [copy for copy in mirror.children if copy.state == "up" and not copy.kept_out]
     full = [copy.name for copy in up if _is_full(copy) or _has_no_room(copy) or _short_of(copy) > 0]
     away = [copy.name for copy in mirror.children if copy not in up]
@@ -462,12 +473,12 @@ def _too_few_have_room(mirror: NodeStatus) -> str:
 
 
 def _has_no_room(disk: NodeStatus) -> bool:
-    """One that says itself that it is `FULL` is told of anyway."""
+    """Return whether a disk has under 1% free. One that reports `FULL` itself gets a separate finding."""
     return disk.free is not None and disk.free * 100 < (disk.size or 0) and FULL not in disk.health
 
 
 def _makes_writable(copy: NodeStatus) -> Iterator[NextCommand]:
-    """For a disk that can only be read. It may be that of a server."""
+    """Yield the command that remounts a read-only disk, which may be on a server."""
     for each in with_served(copy):
         if READ_ONLY in each.health and (point := each.way_back.partition(MAKE_WRITABLE)[2]):
             where = ", on its server" if copy.behind is not None else ""
@@ -482,12 +493,12 @@ def _repairs(copy: NodeStatus, spec: SpecWords) -> Iterator[NextCommand]:
 
 
 def _makes_room(spec: SpecWords) -> NextCommand:
-    """What is deleted on the disk itself frees no room: `.glusterfs` has a second link."""
+    """Suggest `volgraph rm`. Deleting on the brick frees nothing, as `.glusterfs` holds a second link."""
     return NextCommand(spec.command("rm", path="/PATH"), "makes room: PATH is a file that you can spare")
 
 
 def may_be_new(copy: NodeStatus) -> bool:
-    """Whether a new disk may stand in the place of a copy that is away."""
+    """Return whether an offline replica's disk may have been replaced by a new one."""
     from volgraph.translators.storage.posix.missing import EMPTY_DISK
     from volgraph.translators.storage.posix.unmounted import NO_COPY
 
@@ -515,12 +526,15 @@ def _is_ejected(copy: NodeStatus) -> bool:
     return EJECTED in copy.reason
 
 
-# --- words -----------------------------------------------------------------------------------------------------------
+# --- formatting ------------------------------------------------------------------------------------------------------
 
 
 def if_used_alone(away: str, here: str, since: float | None) -> str:
-    """About a copy that is away. Those that are here cannot know what it took without them since they last were
-    together, and only a person knows whether it was used. Without the time, nobody would know what is asked."""
+    """Word the warning that an offline replica may have newer files.
+
+    The online replicas cannot know what it was sent since they were last together; only the operator knows whether it
+    was used. The time identifies the period in question.
+    """
     when = "" if since is None else f" since {moment(since)}"
     return f"if {away} was used without {here}{when}, it has newer files: bring it back first"
 
@@ -532,7 +546,7 @@ def damaged_on_disk(paths: Sequence[str]) -> str:
 
 
 def versions_wait(count: int) -> str:
-    """About what heals have kept beside files that were edited on two disks."""
+    """Describe the conflict copies that heals have saved."""
     return (
         "1 other version of a file waits for your decision"
         if count == 1
@@ -549,7 +563,7 @@ def _time_left(progress: HealProgress) -> str:
 
 
 def duration(seconds: float) -> str:
-    """`20 s`, `3 min`, `5 h`, `2 days`: rounded up, as it is better if a heal ends early than late."""
+    """Format a duration as `20 s`, `3 min`, `5 h` or `2 days`, rounded up so that estimates err on the long side."""
     for unit, size, least in (("days", 86400, 172800), ("h", 3600, 7200), ("min", 60, 60)):
         if seconds > least:
             return f"{math.ceil(seconds / size)} {unit}"
@@ -557,6 +571,6 @@ def duration(seconds: float) -> str:
 
 
 def moment(seconds: float) -> str:
-    """Local time: `14:03` today, or `2025-12-31 14:03`."""
+    """Format a local time as `14:03` if it is today, otherwise as `2025-12-31 14:03`."""
     then, now = localtime(seconds), localtime(time())
     return strftime("%H:%M" if then[:3] == now[:3] else "%Y-%m-%d %H:%M", then)

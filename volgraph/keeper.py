@@ -1,7 +1,7 @@
-"""Keepers: tasks that hold a graph open for volumes that are opened in one place and closed in another.
+"""Keepers: tasks that hold a graph open for volumes that are opened and closed in different tasks.
 
-Only the task that opened a graph may close it. And a local disk belongs to one graph at a time: so a program that
-connects to the same disks once more, such as a notebook cell that is run again, gets a volume on the open graph.
+Only the task that opened a graph may close it. And a local brick belongs to one graph at a time, so connecting to the
+same bricks again, as a rerun notebook cell does, returns a volume on the graph that is already open.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from .volume_files import VolumeFiles
 log = logging.getLogger("volgraph")
 
 Use: TypeAlias = list[tuple[type[Translator], str, dict[str, Any], Mapping[str, Setting], list[str]]]
-"""Every node of a graph, children first: its class, name, options, settings and children."""
+"""A graph's fingerprint: each node's class, name, options, settings and children, children first."""
 
 _keepers: list[Keeper] = []
 _lock = threading.Lock()
-"""Held by those who look for a keeper, and make one if there is none."""
+"""Guards finding or creating a keeper."""
 
 
 @define(eq=False)
 class Keeper:
-    """Opens a graph, holds it open as long as a volume on it is used, and closes it."""
+    """Opens a graph, holds it open while any volume uses it, and then closes it."""
 
     graph: Graph
     wait: float
@@ -50,12 +50,12 @@ class Keeper:
     thread: LoopThread | None
     """The thread of that loop, if it was started for this graph."""
     disks: Use | None
-    """What the graph does with which local disks. None: it uses none, or its first user alone may use it."""
+    """The key for sharing the graph. None if it has no local bricks or must not be shared."""
     _running: Graph = field(init=False)
-    """The graph that volumes use: another one than `graph`, if another program has its disks."""
+    """The graph that volumes use. It differs from `graph` if another process owns the bricks."""
     _volumes: WeakSet[VolumeFiles] = field(init=False, factory=WeakSet)
     _coming: int = field(init=False, default=0)
-    """How many callers wait for a volume."""
+    """The number of callers waiting for a volume."""
     _opening: anyio.CancelScope | None = field(init=False, default=None)
     _task: asyncio.Task[None] | None = field(init=False, default=None)
     _opened: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
@@ -64,9 +64,10 @@ class Keeper:
 
     @classmethod
     def of(cls, graph: Graph, wait: float, *, shared: bool, thread: LoopThread | None = None) -> Keeper:
-        """The keeper that has this graph, or the same local disks, open; or else a new one.
+        """Return the keeper of this graph or of an identical one on the same local bricks, or create one.
 
-        With `thread` a keeper in any thread will do, and a new one uses this. Without, it must be on the running loop.
+        With `thread`, any keeper that has a thread qualifies, and a new one uses `thread`. Without it, the keeper must
+        be on the running loop.
         """
         loop = _running_loop() if thread is None else thread.loop
         disks = disks_of(graph) if shared else None
@@ -81,7 +82,7 @@ class Keeper:
             return _keepers[-1]
 
     async def volume(self) -> Volume | None:
-        """A new volume, once the graph is open. None: the graph was being closed, and now it is."""
+        """Return a new volume once the graph is open. If it is closing, wait for that and return None."""
         if self._unused.settled or self.over:
             await self._end_awaited()
             return None
@@ -109,7 +110,7 @@ class Keeper:
             self.thread.stop()
 
     async def _left(self, volume: VolumeFiles) -> None:
-        """A volume is closed. With the last one the graph is closed, too; this waits for it."""
+        """Unregister a closed volume. If it was the last, wait for the graph to close."""
         self._volumes.discard(volume)
         self._close_if_unused()
         if self._unused.settled:
@@ -135,7 +136,7 @@ class Keeper:
         if loop is not None:
             self._task = loop.create_task(self._hold())
             return
-        import trio  # here: programs on asyncio need no trio
+        import trio  # imported late: asyncio users need no trio
 
         trio.lowlevel.spawn_system_task(self._hold)
 
@@ -166,7 +167,7 @@ class Keeper:
 
 
 def graph_in_use(source: Source) -> Graph | None:
-    """The graph of this very translator, if a keeper has it. It cannot be linked again."""
+    """Return the open graph whose top is this very translator, if any. It cannot be linked again."""
     return next((keeper.graph for keeper in list(_keepers) if keeper.graph.top is source), None)
 
 
@@ -178,7 +179,7 @@ def stop_threads() -> None:
 
 
 def disks_of(graph: Graph) -> Use | None:
-    """What a graph does with local disks; None if it uses none."""
+    """Return a graph's fingerprint, or None if it has no local bricks."""
     from volgraph.translators.storage.posix import Posix
 
     if not graph.find(Posix):
@@ -190,17 +191,17 @@ def disks_of(graph: Graph) -> Use | None:
 
 
 def _running_loop() -> object:
-    """asyncio's loop, or trio's token."""
+    """Return asyncio's running loop, or trio's token."""
     loop = running_loop()
     if loop is not None:
         return loop
-    import trio  # here: programs on asyncio need no trio
+    import trio  # imported late: asyncio users need no trio
 
     return trio.lowlevel.current_trio_token()
 
 
 def _in_forked_child() -> None:
-    """The graphs belong to the parent. Their tasks must never be collected here, as that would run their ends."""
+    """Disown the parent's graphs, but keep references: collecting their tasks would run their cleanup here."""
     global _lock
     _lock = threading.Lock()
     _inherited.extend(_keepers)

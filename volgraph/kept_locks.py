@@ -1,6 +1,9 @@
-"""A mirror of servers keeps a directory locked for a second after a change, and lets go when another client asks. It
-cannot while its event loop stands still. So a coroutine that writes a file, and then lets pandas write one beside it,
-would wait for itself for ever. A call that is about to block an event loop gives such locks back first."""
+"""Releasing eager locks before an event loop blocks.
+
+A mirror of servers keeps a directory locked for a second after a change, and unlocks when another client asks. It
+cannot do so while its event loop is blocked. A coroutine that writes a file and then lets pandas write one beside it
+would therefore deadlock, so a blocking call releases these locks first.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +17,14 @@ _graphs: WeakKeyDictionary[AbstractEventLoop, WeakSet[Graph]] = WeakKeyDictionar
 
 
 def may_keep_locks(graph: Graph) -> None:
-    """This graph has servers, and runs on the present event loop."""
+    """Register a graph that has servers and runs on the current event loop."""
     if (loop := running_loop()) is not None:
         _graphs.setdefault(loop, WeakSet()).add(graph)
 
 
 def give_back_kept_locks(loop: AbstractEventLoop) -> None:
-    """The event loop of this thread is about to stand still."""
-    from volgraph.translators import Afr, Client  # here: a program may use neither
+    """Release the eager locks of all graphs on this thread's event loop, which is about to block."""
+    from volgraph.translators import Afr, Client  # imported late: many clients use neither
 
     for graph in [each for each in _graphs.get(loop, ()) if not each.tasks.closed]:
         for mirror in graph.find(Afr):

@@ -1,4 +1,4 @@
-"""An asyncio event loop in a thread of its own. Threads without a loop run coroutines on it, and wait for them."""
+"""An asyncio event loop in its own thread, on which other threads run coroutines and wait for them."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 LOOK_SECONDS = 1.0
-"""How often a thread that waits looks whether the loop has ended."""
+"""How often a waiting thread checks whether the loop has ended."""
 
 
 def loop_options() -> dict[str, bool]:
-    """Options for asyncio: uvloop, if it is installed."""
+    """Return anyio's asyncio backend options: use uvloop if it is installed."""
     return {"use_uvloop": find_spec("uvloop") is not None}
 
 
 async def await_on(
     loop: asyncio.AbstractEventLoop, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs
 ) -> R:
-    """Await `function(*args, **kwargs)` on the loop of another thread. RuntimeError: that loop is closed."""
+    """Await `function(*args, **kwargs)` on another thread's loop. Raise RuntimeError if that loop is closed."""
     work = function(*args, **kwargs)
     try:
         future = asyncio.run_coroutine_threadsafe(work, loop)
@@ -53,13 +53,12 @@ class OtherLoop:
         self.process = os.getpid()
 
     def wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Await `function(*args, **kwargs)` on the loop and return the result. An interrupt of this thread cancels it.
+        """Await `function(*args, **kwargs)` on the loop and return the result. Interrupting this thread cancels it.
 
         The function is called on the loop. A coroutine created in this thread would never be awaited if an interrupt
         arrived before the loop had received it.
 
-        ENOTCONN: the loop has ended, or this process was forked from the one where it runs. EDEADLK: this is the thread
-        of the loop.
+        Raise ENOTCONN if the loop has ended or this is a forked child, and EDEADLK if called on the loop's thread.
         """
         ended = threading.Lock()
         ended.acquire()
@@ -75,8 +74,10 @@ class OtherLoop:
             tasks[0].add_done_callback(end)
 
         def end(task: asyncio.Task[R]) -> None:
-            """Leave only the result to the thread that waits. asyncio runs code of Python when a task is collected, and
-            there an interrupt of that thread would be lost."""
+            """Hand only the result to the waiting thread, not the task.
+
+            Collecting a task runs Python code, in which an interrupt of that thread would be lost.
+            """
             tasks.clear()
             if task.cancelled():
                 errors.append(OSError(errno.ENOTCONN, CLOSED))
@@ -110,11 +111,11 @@ class OtherLoop:
                     self._soon(give_up)
             raise
         if errors:
-            raise errors.pop()  # not kept: it refers to this frame
+            raise errors.pop()  # pop to avoid a reference cycle with this frame
         return results.pop()
 
     def call(self, function: Callable[..., Any], *args: object) -> Any:
-        """Call a function on the loop, and await what it returns if that can be awaited: as anyio's portals do."""
+        """Call a function on the loop and await its result if that is awaitable, like anyio's portals."""
 
         async def called() -> Any:
             answer = function(*args)
@@ -132,14 +133,14 @@ class OtherLoop:
 
 
 class LoopThread(OtherLoop):
-    """The thread, from its start to `stop`. It does not keep the process alive."""
+    """An event loop in a daemon thread, which runs until `stop`."""
 
     def __init__(self) -> None:
         started: Future[asyncio.AbstractEventLoop] = Future()
         self._stop = asyncio.Event()
 
         async def run() -> None:
-            with suppress(ImportError):  # a call runs in the context of its caller, which may name another library
+            with suppress(ImportError):  # calls inherit their caller's context, which may name another async library
                 import sniffio
 
                 sniffio.thread_local.name = "asyncio"
@@ -159,7 +160,7 @@ class LoopThread(OtherLoop):
         super().__init__(started.result())
 
     def stop(self) -> None:
-        """End the loop, and cancel what still runs on it. In a forked process there is nothing to end."""
+        """Stop the loop and cancel its remaining tasks. In a forked child this does nothing."""
         if os.getpid() == self.process:
             with suppress(OSError):
                 self._soon(self._stop.set)

@@ -1,4 +1,4 @@
-"""A move that rename(2) allows, and that mv(1) refuses, as a file would be lost."""
+"""A check for a move that rename(2) allows but mv(1) refuses, because it would lose a file."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .volume_names import NO_OBJECT
 
 
 async def refuse_link_onto_its_file(volume: Volume, old: StrPath, new: StrPath) -> None:
-    """EINVAL: a symlink would take the place of the file that it leads to."""
+    """Raise EINVAL if a symlink would replace the file that it points to."""
     try:
         if not S_ISLNK((await volume.lstat(old)).st_mode):
             return

@@ -1,4 +1,4 @@
-"""The commands that the states of nodes name in short, such as `heal --accept b`: spelled out, with the spec."""
+"""Expanding the abbreviated commands in status text, such as `heal --accept b`, into full command lines."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from .shell_words import SpecWords, quoted
 
 @frozen
 class NextCommand:
-    """What a person types next."""
+    """A suggested next step for the operator."""
 
     line: str
-    """As a shell takes it."""
+    """The command line, quoted for a shell."""
     purpose: str = ""
-    """What it does, or when to type it."""
+    """What it does, or when to run it."""
     host: str = ""
-    """The machine on which it is typed, if that is another one."""
+    """The host to run it on, if not this one."""
 
 
 MOUNT = re.compile(r"\(to mount it: mount (.+)\)")
 MOUNTED_WRONG = re.compile(r"\(to mount it right: umount (.+?); then (mount that disk at [^)]+)\)")
 WRITABLE = re.compile(re.escape(MAKE_WRITABLE) + r"([^;)]+)")
 IF_REFUSED = "; if it has errors, unmount it and run fsck, or copy it to a new disk with cp -a"
-"""The kernel makes a disk with errors read-only, and may refuse to take that back."""
+"""The kernel remounts a disk with errors read-only, and may refuse to undo that."""
 FIRST = "first, if the disk has errors:"
-"""Such a command is listed before all others: a write may be the end of that disk."""
+"""Commands with this prefix are listed first, because any write may finish off the disk."""
 HANGS = re.compile(r"the server on ([^\s)]+) hangs")
 GLUSTER = re.compile(
     r"to (start it|find its process|let this client in|allow changes): "
@@ -44,7 +44,7 @@ GLUSTER_DOES = {
 }
 LEFT_OUT = re.compile(r"(\S+) is (?:missing in the|not in this) spec")
 OLDER_DISK = ("bring this one up to date", "joins them", "an older state of itself")
-"""What is said of a disk that was in use before, and may have files that the volume has removed."""
+"""Phrases that identify a previously used disk, which may have files that the volume has since deleted."""
 HAS_SUCCESSOR = "another disk has taken its place"
 BEHIND = re.compile(r"misses changes that (.+?) has: bring that back")
 IN_SHORT = re.compile(r"(?<!volgraph )\bheal --(?:(?:accept|forget) [^\s);,]+(?: --join)?|verify\b|adopt\b)")
@@ -52,13 +52,13 @@ SERVER = re.compile(r"start the server on ([^\s)]+)")
 
 
 def spelled_out(advice: str, spec: SpecWords) -> str:
-    """The same advice, with each command as a person types it."""
+    """Return the advice with each abbreviated command written out in full."""
     advice = HANGS.sub(r"\g<0>: `volgraph serve SPEC` on that machine names the process, and what helps", advice)
     return IN_SHORT.sub(lambda found: spec.command(*found[0].split()), advice)
 
 
 def commands_in(advice: str, names: Collection[str], spec: SpecWords) -> Iterator[NextCommand]:
-    """`names`: the copies that the advice may be about."""
+    """Yield the commands that a piece of advice calls for. `names` are the replicas it may refer to."""
     for point in MOUNT.findall(advice):
         yield NextCommand(f"mount {quoted(point)}", "brings the disk back")
     for point, then in MOUNTED_WRONG.findall(advice):
@@ -128,5 +128,5 @@ def commands_in(advice: str, names: Collection[str], spec: SpecWords) -> Iterato
 
 
 def _says(advice: str, command: str) -> bool:
-    """The command, and not one about a copy whose name only begins so."""
+    """Return whether the advice contains this command, and not just one for a replica with a longer name."""
     return re.search(rf"{re.escape(command)}(?=[ );]|$)", advice) is not None

@@ -1,4 +1,4 @@
-"""`volgraph.open`: start the graph of a spec, or of translators made in Python, and return its Volume."""
+"""`volgraph.open`: start a graph, from a spec or from translators built in Python, and return its `Volume`."""
 
 from __future__ import annotations
 
@@ -33,21 +33,20 @@ if TYPE_CHECKING:
     from volgraph.volspec import Params
 
 Source: TypeAlias = StrPath | Spec | Translator
-"""The path of a spec, its text, `gluster://HOST[:PORT]/ID` (a spec from a server), a Spec, or the top translator of a
-graph."""
+"""What a volume is opened from: a spec's path or text, `gluster://HOST[:PORT]/ID`, a `Spec`, or a top translator."""
 
 SPEC_TEXT = re.compile(r"^[ \t]*(volume[ \t]|volumes:).*\n", re.MULTILINE)
-"""What the text of a spec has, and no path."""
+"""Distinguishes the text of a spec from a path."""
 YAML = re.compile(r"^volumes:", re.MULTILINE)
 
 Types: TypeAlias = Mapping[str, type[Translator]]
 
 WAIT_SECONDS = 10.0
-"""How long a program waits that does not say how long."""
+"""The default for `wait`."""
 
 
 class Opened(AbstractAsyncContextManager[Volume]):
-    """What `open` returns. A program that takes it for the volume, or forgets the `async`, is told what to write."""
+    """The context manager that `open` returns. Misuse, such as a plain `with`, raises an error with a hint."""
 
     def __init__(self, opening: AbstractAsyncContextManager[Volume]) -> None:
         self._opening = opening
@@ -64,7 +63,7 @@ class Opened(AbstractAsyncContextManager[Volume]):
         raise TypeError("volgraph.open is for coroutines, with `async with`; write `with volgraph.open_sync(...)`")
 
     def __exit__(self, *ignored: object) -> None:
-        """Python looks for this before it calls `__enter__`."""
+        """Exists only because `with` looks it up before calling `__enter__`."""
 
     def __await__(self) -> NoReturn:
         raise TypeError(f"volgraph.open cannot be awaited: {WITH_OR_CONNECT}")
@@ -96,14 +95,27 @@ async def open(
     seams: Seams | None = None,
     label: str = "",
 ) -> AsyncIterator[Volume]:
-    """Start a graph and return its Volume: `async with volgraph.open("mirror.vol") as vol`.
+    """Open a volume, as an async context manager: `async with volgraph.open("mirror.vol") as vol`.
 
-    Waits until every node has said that it is up or down, `wait` seconds at most; 10, if not said. If you say how long,
-    it also waits for servers that have yet to start, unless the volume is up without them. ENOTCONN if the top is not
-    up by then: the message names the nodes that are down, and why. SpecError for a spec that cannot be used.
+    This starts the graph and waits until every node is up or down. If another process owns the local bricks, the volume
+    is used through that process. Leaving the block closes all open files and stops the graph.
 
-    `top`: the volume to use, if not the last of the spec. `params`: values for each `${name}` in it. `types`: classes
-    of your own, by type name. `label`: errors then name a path as `label:path`.
+    - `source`: the path or text of a spec, `gluster://HOST[:PORT]/ID`, a `Spec`, or the top translator of a graph.
+    - `top`: the spec's volume to use, by default the last.
+    - `wait`: the limit on the wait, by default 10 seconds. An explicit value also waits for servers that have not
+      started yet, unless the volume is up without them.
+    - `params`: the value of each `${name}` in the spec.
+    - `types`: your own translator classes, by type name.
+    - `dialect`: the volfile grammar, `"modern"` or `"1.3"`.
+    - `seams`: replacements for the clock, randomness, blocking calls and network, for tests.
+    - `label`: if set, errors name paths as `label:path`.
+
+    Errors are raised on entering the block:
+
+    - `SpecError` if the spec is invalid, and `OSError` if it cannot be read or fetched.
+    - ENOTCONN if the top is not up in time. The message names the nodes that are down, and why.
+    - EBUSY if the local bricks are in use and cannot be shared, for example because the specs differ.
+    - TypeError if `source` or `wait` has the wrong type, or if `top` or `params` is given with a translator.
     """
     graph = await linked(source, top, wait, params, types, dialect, seams)
     async with volume_on(graph, seconds(wait), label) as volume:
@@ -111,7 +123,7 @@ async def open(
 
 
 def seconds(wait: float | None) -> float:
-    """TypeError: it is no number."""
+    """Return `wait` as a float, or the default for None. Raise TypeError if it is not a number."""
     try:
         number = WAIT_SECONDS if wait is None else float(wait)
     except (TypeError, ValueError):
@@ -123,7 +135,7 @@ def seconds(wait: float | None) -> float:
 
 @asynccontextmanager
 async def volume_on(graph: Graph, wait: float, label: str = "", brief: bool = False) -> AsyncIterator[Volume]:
-    """The volume of a linked graph."""
+    """Start a linked graph and yield its volume."""
     with ExitStack() as when_stopped:
         async with started(graph, wait, brief) as running:
             volume = Volume(running, label=label)
@@ -143,7 +155,7 @@ async def linked(
     dialect: Dialect = "modern",
     seams: Seams | None = None,
 ) -> Graph:
-    """The graph, not started. A spec on a server is fetched first, within `wait` seconds."""
+    """Return a source's graph, not started. A spec on a server is fetched first, within `wait` seconds."""
     if isinstance(source, str) and source.startswith(SCHEME):
         fetch = fetched if wait is None else fetched_when_started
         source = await fetch(source, seconds(wait), params, types, dialect, seams)
@@ -154,11 +166,11 @@ async def linked(
 
 @asynccontextmanager
 async def started(graph: Graph, wait: float, brief: bool = False) -> AsyncIterator[Graph]:
-    """Start a graph, and stop it at the end. Waits until every node has said that it is up or down. ENOTCONN.
+    """Run a graph, once every node is up or down. Raise ENOTCONN unless the top is up.
 
-    If another program has its disks, this returns a graph that uses the volume there. Other programs may use this one
-    in the same way. `brief`: for a command that has mostly ended within a second. Until then it lets no other
-    program in, as that one would lose the volume at once.
+    If another process owns the bricks, this yields a graph attached to it; otherwise other processes may attach to this
+    one. `brief` is for commands that usually exit within a second. They accept no clients before then, since those
+    would lose the volume immediately.
     """
     async with entered(graph, wait, brief) as running:
         if running.top.state is not State.UP:
@@ -169,7 +181,7 @@ async def started(graph: Graph, wait: float, brief: bool = False) -> AsyncIterat
 
 @asynccontextmanager
 async def entered(graph: Graph, wait: float, brief: bool = False) -> AsyncIterator[Graph]:
-    """As `started`, for a volume that may be down."""
+    """Like `started`, but the volume may be down."""
     graph.brief = brief
     async with AsyncExitStack() as stack:
         if bricks_of(graph):
@@ -192,7 +204,7 @@ def graph_of(
     *,
     serve: bool = True,
 ) -> Graph:
-    """The linked graph, not started. SpecError lists all problems. `serve`: see `link`."""
+    """Return the linked graph, not started. `SpecError` lists all problems. For `serve`, see `link`."""
     if isinstance(source, Translator):
         if top is not None or params:
             raise TypeError("top and params belong to a spec; a translator made in Python is its own top")
@@ -213,14 +225,13 @@ def graph_of(
 
 
 async def warn_of_missing_copies(graph: Graph) -> None:
-    """A volume that works without some of its children looks like any other, and no person would bring them back. One
-    line names them all."""
+    """Log one warning that names all inactive children. A degraded volume would otherwise go unnoticed."""
     if missing := await missing_copies(graph):
         log.warning("%s", _spelled_out("; ".join(missing), graph))
 
 
 def _spelled_out(advice: str, graph: Graph) -> str:
-    """With the commands as a person types them, if the spec is a file."""
+    """Write out the commands in the advice in full, if the spec is a file."""
     from .next_command import spelled_out
     from .shell_words import spec_file, spec_words
 
@@ -228,10 +239,10 @@ def _spelled_out(advice: str, graph: Graph) -> str:
 
 
 async def missing_copies(graph: Graph) -> list[str]:
-    """Each with the reason. If another program has the disks, it is asked.
+    """Describe each inactive child and the reason. If another process owns the bricks, ask it.
 
-    The copies that are left may lack changes that were made while they were away themselves. They cannot know that if
-    the missing one may have been written alone.
+    The remaining replicas may lack changes from a time when they were offline themselves. They cannot know that if the
+    missing replica could have been written alone.
     """
     if (owner := owner_of(graph)) is not None:
         return await owner.missing()
@@ -252,7 +263,7 @@ async def missing_copies(graph: Graph) -> list[str]:
 
 
 def _left_out(graph: Graph) -> list[str]:
-    """The copies of mirrors that the spec does not name."""
+    """Describe the replicas that a mirror knows but the spec omits."""
     if all(node.type_name != "cluster/afr" for node in graph.nodes):
         return []
     from volgraph.translators.cluster.afr import Afr
@@ -262,7 +273,7 @@ def _left_out(graph: Graph) -> list[str]:
 
 
 async def _may_be_unmounted(node: Translator, child: Translator, why: str) -> str:
-    """What to add about a copy that is kept out: the same, if only its mount point may be here."""
+    """Return the note of `_may_be_old` for a quarantined replica that may be just an empty mount point."""
     from volgraph.translators.cluster.afr.children.identities import UNKNOWN
 
     note = await _may_be_old(node, child) if why.startswith(UNKNOWN) else ""
@@ -270,8 +281,10 @@ async def _may_be_unmounted(node: Translator, child: Translator, why: str) -> st
 
 
 async def _may_be_old(node: Translator, missing: Translator) -> str:
-    """What to add to the warning, if the missing copy may have taken changes without those that are left. "" once those
-    have taken some without it: the person has decided, and need not be told again."""
+    """Return a note for the warning if the missing replica may have changes that the others lack.
+
+    Return "" once the others have been written without it: the operator has decided, and needs no reminder.
+    """
     from volgraph.translators.cluster.afr import Afr
 
     if not isinstance(node, Afr):
@@ -290,13 +303,15 @@ async def _may_be_old(node: Translator, missing: Translator) -> str:
         if await has_missed_something(node, node.copies.index[missing], await node.crawler.marked() or ()):
             return ""
         return if_used_alone(missing.name, " and ".join(here), await last_change(node))
-    except OSError:  # a copy that cannot be asked
+    except OSError:  # a replica is unreachable
         return if_used_alone(missing.name, " and ".join(here), None)
 
 
 def _may_be_old_above(cluster: Translator) -> str:
-    """The same for a part of a GlusterFS volume that is one copy of a mirror. What the other copies have missed of the
-    part's files is on record on that part alone."""
+    """Like `_may_be_old`, for part of a GlusterFS volume that is one replica of a mirror.
+
+    Only that part records which changes to its files the other replicas have missed.
+    """
     from volgraph.translators.cluster.afr import Afr
 
     for above in cluster.parents:
@@ -309,7 +324,7 @@ def _may_be_old_above(cluster: Translator) -> str:
 
 
 def not_connected(graph: Graph, waited: float) -> OSError:
-    """The error for a top that is not up. It names the nodes that are down, the lowest first, each with its reason."""
+    """Return the ENOTCONN for a top that is not up. It names each down node and its reason, lowest first."""
     silent = f"no answer in {waited:g} s"
     down = [
         DownNode(node.name, node.down_reason or (silent if node.state is State.UNKNOWN else "down"), node.way_back)

@@ -1,5 +1,4 @@
-"""Bricks that would share files: two with one directory, one inside the directory of another, or two clients of one
-export."""
+"""Detecting bricks that would share files: equal or nested directories, or two clients of one export."""
 
 from __future__ import annotations
 
@@ -12,11 +11,11 @@ from volgraph.graph import Graph
 from .attaching import owner_of
 
 Overlap: TypeAlias = tuple[str, str, str]
-"""The name of a brick, how its directory lies (`is` or `lies inside`), and the brick whose directory that is."""
+"""A brick's name, the relation (`is` or `lies inside`), and the other brick's name."""
 
 
 def bricks_of(graph: Graph) -> dict[str, str]:
-    """The directory of each brick on this machine, by the name of the brick. Another program may have them."""
+    """Return the directory of each local brick by name, even if another process owns them."""
     from volgraph.translators.storage.posix import Posix
 
     if (owner := owner_of(graph)) is not None:
@@ -25,10 +24,9 @@ def bricks_of(graph: Graph) -> dict[str, str]:
 
 
 def overlaps(directories: Mapping[str, str]) -> Iterator[Overlap]:
-    """All such mistakes.
+    """Yield every overlap among the brick directories, which are given by brick name.
 
-    `directories`: the directory of each brick, by name. Symlinks and bind mounts are followed as far as this machine
-    has them; a directory that is not here is judged by its path.
+    Symlinks and bind mounts are resolved where they exist on this machine. A missing directory is compared by path.
     """
     found: dict[object, str] = {}
     for name, directory in directories.items():
@@ -45,7 +43,7 @@ def overlaps(directories: Mapping[str, str]) -> Iterator[Overlap]:
 
 
 def same_exports(graph: Graph) -> Iterator[str]:
-    """A warning for each protocol/client that reaches the same volume of the same server as another one."""
+    """Yield a warning for each `protocol/client` that uses the same export of the same server as another."""
     from volgraph.translators.protocol.client import Client
 
     found: dict[object, str] = {}

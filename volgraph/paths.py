@@ -1,9 +1,8 @@
-"""From a path to an object, as a kernel does it: look up each component, follow symlinks, go up at `..`.
+"""Path resolution as the kernel does it: look up each component, follow symlinks, and go up at `..`.
 
-The gfids of directories are remembered by their paths. They decide nothing: they only say what to ask. With them the
-bricks can tell at once what stands at a whole path, however deep it is (`Translator.glance`), and a server in one round
-(`Translator.glances`, or else `Translator.lookup_along`). Each brick looks at its disk for that, so nothing has to be
-forgotten when names change.
+Directory gfids are cached by path, but only as hints for what to ask. With them local bricks resolve a path of any
+depth synchronously (`Translator.glance`), and servers in one round trip (`Translator.glances`, or else
+`Translator.lookup_along`). Each brick checks its disk for this, so the cache needs no invalidation.
 """
 
 from __future__ import annotations
@@ -28,14 +27,13 @@ from .gathered_glances import GatheredGlances
 SYMLINKS_MAX = 40
 TARGET_BYTES_MAX = 4096
 DIRECTORIES_MAX = 1 << 14
-"""How many directories are remembered."""
+"""The size of the directory cache."""
 ENCODING, ERRORS = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
 
 
 @define
 class Place:
-    """A name in a directory, and the attributes of the object there; `iatt` is None if there is none. The root has an
-    empty name."""
+    """A directory entry and the attributes of its object. `iatt` is None if absent; the root's name is empty."""
 
     parent: Gfid
     name: bytes
@@ -55,7 +53,7 @@ class Place:
 
     @property
     def found(self) -> Iatt:
-        """The attributes of the object. ENOENT: there is none."""
+        """The object's attributes. Raise ENOENT if there is no object."""
         if self.iatt is None:
             raise fail(errno.ENOENT)
         return self.iatt
@@ -66,7 +64,7 @@ def components(path: bytes) -> list[bytes]:
 
 
 def as_bytes(path: StrPath) -> bytes:
-    """The bytes of a path. ENOENT: it is empty. ValueError: it has a NUL."""
+    """Encode a path. Raise ENOENT if it is empty, and ValueError if it contains a NUL."""
     raw = os.fsencode(path)
     if not raw:
         raise fail(errno.ENOENT)
@@ -76,31 +74,32 @@ def as_bytes(path: StrPath) -> bytes:
 
 
 def as_given(path: AnyStr | os.PathLike[AnyStr], name: bytes) -> AnyStr:
-    """A name in the type of the path that the caller gave, str or bytes."""
+    """Return a name in the same type, str or bytes, as the caller's path."""
     raw = os.fspath(path)
     return name if isinstance(raw, bytes) else os.fsdecode(name)
 
 
 def wants_directory(path: bytes) -> bool:
-    """Can the path only mean a directory, as `a/`, `a/.` and `a/..` do?"""
+    """Return whether a path can only name a directory, like `a/`, `a/.` and `a/..`."""
     return path.endswith(b"/") or path.rpartition(b"/")[2] in (b".", b"..")
 
 
 def ends_in_dots(path: bytes) -> bool:
-    """Is the last component `.` or `..`? Such a path has no name that could be removed or moved."""
+    """Return whether the last component is `.` or `..`. Such a path names no entry to remove or move."""
     return path.rstrip(b"/").rpartition(b"/")[2] in (b".", b"..")
 
 
 def steps(path: bytes, *, slash: bool) -> list[bytes]:
-    """The components of a path, and one more if the last of them must be a directory: `.` for a path that ends in dots.
-    With `slash`, also an empty one for a path that ends in a slash."""
+    """Return a path's components, plus a marker if the last one must be a directory.
+
+    The marker is `.` for a path that ends in `.` or `..`. With `slash`, it is an empty name for a trailing slash.
+    """
     end = [b"."] if ends_in_dots(path) else [b""] if slash and path.endswith(b"/") else []
     return components(path) + end
 
 
 def plain(path: bytes) -> bytes:
-    """The path as a brick has it below its root: without the slash in front. Empty if the path has more than names in
-    it: dots, double slashes, or a slash at its end."""
+    """Return a path relative to the brick root, or `b""` if it has `.`, `..`, a double or a trailing slash."""
     below = path[1:] if path.startswith(b"/") else path
     names = below.split(b"/")
     return b"" if b"" in names or b"." in names or b".." in names else below
@@ -112,18 +111,20 @@ class Paths:
 
     caller: Caller
     _directories: dict[bytes, Gfid] = field(init=False, factory=lambda: {b"": ROOT_GFID})
-    """The directory that was found last at a path below the root."""
+    """The directory last seen at each path, relative to the root."""
     _glances: GatheredGlances = field(init=False)
     _filling: Gfid | None = field(init=False, default=None)
-    """The directory in which a file was to be made last, if the name was free."""
+    """The directory of the last file creation, if that name was free."""
 
     def __attrs_post_init__(self) -> None:
         self._glances = GatheredGlances(self.caller)
 
     def at_once(self, path: StrPath, follow: bool = False) -> Place | None:
-        """The usual case, in few steps: a path of nothing but names, of which local bricks can tell at once what stands
-        there. None in any other case: then `find` or `place` tells. It never yields, so the caller asks
-        `Caller.owes_a_yield` first."""
+        """The fast path: resolve a plain path synchronously on local bricks.
+
+        Return None if that is not possible, and the caller falls back to `find` or `place`. This never yields, so the
+        caller checks `Caller.owes_a_yield` first.
+        """
         text = os.fspath(path)
         if self.caller.waits_for_others or not isinstance(text, str) or text[-1:] in "/" or text[0] == ".":
             return None
@@ -133,7 +134,7 @@ class Paths:
         return None if follow and place is not None and place.iatt is not None and place.iatt.is_symlink else place
 
     async def find(self, path: StrPath, *, follow: bool = True) -> Place:
-        """The object that a path names. ENOENT ENOTDIR ELOOP."""
+        """Resolve a path to an existing object. Raise ENOENT, ENOTDIR or ELOOP."""
         raw = as_bytes(path)
         if self.caller.owes_a_yield():
             await self.caller.yield_now()
@@ -146,10 +147,9 @@ class Paths:
         return place
 
     async def place(self, path: StrPath, *, follow: bool = False, file: bool = False) -> Place:
-        """The place that a path names, with an object or without. ENOENT (a directory on the way) ENOTDIR ELOOP.
+        """Resolve a path to an entry, which need not exist. Raise ENOENT (for an ancestor), ENOTDIR or ELOOP.
 
-        `file`: the caller may make a file there. Then a name with a slash behind it is EISDIR, even if nothing is
-        there.
+        With `file`, the caller may create a file there, so a trailing slash raises EISDIR even if the entry is absent.
         """
         raw = as_bytes(path)
         if self.caller.owes_a_yield():
@@ -161,9 +161,11 @@ class Paths:
         return place
 
     def likely_free(self, path: StrPath) -> tuple[Loc, Xdata] | None:
-        """Where a file can be made without a look, and the xdata with which the servers check that (see
-        `graph/free_paths.py`). None: the caller has to look. A guess that is wrong costs a round, so it is made only
-        in a directory that is being filled."""
+        """Return the loc and xdata for a checked create, in which the servers verify the path without a lookup.
+
+        Return None if the caller must look it up. A wrong guess costs a round trip, so this is tried only in a
+        directory that is being filled.
+        """
         question = self._question(as_bytes(path)) if self._filling is not None else None
         if question is None or question[0] != self._filling or not self.caller.top.checks_free_paths:
             return None
@@ -171,7 +173,7 @@ class Paths:
         return Loc(NULL_GFID, parent, below.rpartition(b"/")[2]), {FREE_PATH_KEY: below}
 
     async def _both(self, old: StrPath, new: StrPath) -> tuple[Place, Place]:
-        """The places that two paths name. If a server has to be asked, both are looked for at the same time."""
+        """Resolve two paths, concurrently if servers are involved."""
         if not self.caller.waits_for_others:
             return await self.place(old), await self.place(new)
         raw_old, raw_new = as_bytes(old), as_bytes(new)
@@ -183,7 +185,7 @@ class Paths:
         return await self.place(old), await coming
 
     def _told(self, raw: bytes, follow: bool) -> Place | None:
-        """What a path names, if the volume can tell it at once, and it is no symlink to be followed."""
+        """Resolve a path synchronously. Return None if that fails, or ends at a symlink to be followed."""
         path = b"" if self.caller.waits_always else plain(raw)
         place = self._glance(path) if path else None
         if place is None or (follow and place.is_symlink):
@@ -191,7 +193,7 @@ class Paths:
         return place
 
     async def _asked(self, raw: bytes, follow: bool) -> Place | None:
-        """The same for a volume with servers: they are asked for the whole path, if they take that question."""
+        """Like `_told`, for a volume with servers: resolve the whole path in one request, if they support it."""
         if not self._glances.are_taken:
             return self._told(raw, follow)
         question = self._question(raw)
@@ -201,8 +203,10 @@ class Paths:
         return None if iatt is None or (follow and iatt.is_symlink) else self._answered(*question, iatt)
 
     def _question(self, raw: bytes) -> tuple[Gfid, bytes] | None:
-        """What servers are asked for a path. They are not asked for a known directory: it bears a mark while names in
-        it change, and then a lookup would have to follow."""
+        """Return the (parent, path) query for servers, or None if the path does not qualify.
+
+        Known directories are excluded: they are dirty while their entries change, so a lookup would have to follow.
+        """
         path = plain(raw)
         parent = self._directories.get(path.rpartition(b"/")[0])
         return None if parent is None or path in self._directories or not is_short(path) else (parent, path)
@@ -213,7 +217,7 @@ class Paths:
         return place
 
     def _glance(self, path: bytes) -> Place | None:
-        """The place that a plain path names, if the volume can tell it at once."""
+        """Resolve a plain path synchronously, or return None."""
         above, _, name = path.rpartition(b"/")
         parent = self._directories.get(above)
         if parent is None:
@@ -223,7 +227,7 @@ class Paths:
         return None if iatt is None else Place(parent, name, None if iatt is NO_OBJECT else iatt)
 
     async def _walk(self, raw: bytes, follow: bool, file: bool) -> Place:
-        """As `place`, one component after the other."""
+        """Like `place`, one component at a time."""
         path = plain(raw) if self.caller.waits_for_others else b""
         depth = path.count(b"/")
         directories, found = await self._along_remembered(path) if depth else ([], None)
@@ -269,8 +273,10 @@ class Paths:
         return await self._directory(trail)
 
     async def _along_remembered(self, path: bytes) -> tuple[list[Loc], Place | None]:
-        """Look a plain path up in one round, as far as its directories are remembered. Returns these, and the place
-        behind them; none and None if they have moved."""
+        """Look up a plain path in one round trip, as far as its directories are cached.
+
+        Return those directories and the entry after them, or `([], None)` if none are cached or they have moved.
+        """
         way: list[Loc] = []
         above = b""
         for name in path.split(b"/"):
@@ -299,14 +305,14 @@ class Paths:
         return place
 
     def _remember(self, path: bytes, place: Place) -> None:
-        """Remember what stands at a path, if it is a directory."""
+        """Cache the object at a path if it is a directory."""
         if place.iatt is not None and place.iatt.is_dir:
             if len(self._directories) >= DIRECTORIES_MAX:
                 self._directories = {b"": ROOT_GFID}
             self._directories[path] = place.iatt.gfid
 
     async def _directory(self, trail: list[Loc]) -> Place:
-        """The last directory of a trail, for a path that ends in dots or at the root."""
+        """Return the last directory of a trail, for a path that ends in `.` or `..`, or is the root."""
         caller, end = self.caller, trail[-1]
         iatt = caller.top.glance(caller.call, end, b"/".join(directory.name for directory in trail[1:]))
         if iatt is None or iatt.gfid != end.gfid:
@@ -314,14 +320,18 @@ class Paths:
         return Place(end.parent, end.name, iatt)
 
     async def _search(self, directory: Loc) -> None:
-        """EACCES: the caller may not search this directory. For a name the brick checks that in the lookup; `.` and
-        `..` need no lookup, so ask."""
+        """Raise EACCES unless the caller may search a directory.
+
+        Bricks check this during a lookup, but `.` and `..` need none.
+        """
         if self.caller.call.uid and directory.gfid != ROOT_GFID:
             await self.caller.wind(self.caller.top.access, self.caller.call, Loc(directory.gfid), os.X_OK)
 
     async def nameless(self, path: StrPath) -> bool:
-        """Does the path end in `.` or `..`, or at the root? Such a path has no name that could be made, moved or
-        removed. Errors on the way there are raised: ENOENT ENOTDIR ELOOP."""
+        """Return whether a path is the root or ends in `.` or `..`, and so names no entry to create, move or remove.
+
+        Such a path is still resolved, which may raise ENOENT, ENOTDIR or ELOOP.
+        """
         raw = as_bytes(path)
         if plain(raw) or (components(raw) and not ends_in_dots(raw)):
             return False
@@ -329,8 +339,10 @@ class Paths:
         return True
 
     async def to_make(self, path: StrPath, *, directory: bool = False) -> Place:
-        """The free name at which an object can be made. EEXIST; ENOENT: a directory on the way is missing, or the name
-        has a slash behind it and the object is no directory."""
+        """Resolve a path to a free name for a new object.
+
+        Raise EEXIST if it is taken, and ENOENT if an ancestor is missing or a non-directory has a trailing slash.
+        """
         if await self.nameless(path):
             raise fail(errno.EEXIST)
         place = await self.place(path)
@@ -341,7 +353,7 @@ class Paths:
         return place
 
     async def to_remove(self, path: StrPath) -> Place:
-        """The name of an object that can be removed. ENOENT ENOTDIR."""
+        """Resolve a path to an entry to remove. Raise ENOENT or ENOTDIR."""
         place = await self.place(path)
         if wants_directory(as_bytes(path)) and not place.found.is_dir:
             raise fail(errno.ENOTDIR)
@@ -349,7 +361,7 @@ class Paths:
         return place
 
     async def to_move(self, old: StrPath, new: StrPath) -> tuple[Place, Place]:
-        """The two names of a rename. ENOENT ENOTDIR; EBUSY: a path has no name."""
+        """Resolve both paths of a rename. Raise ENOENT or ENOTDIR, or EBUSY if either is `nameless`."""
         nameless = await self.nameless(old)
         source, target = await self._both(old, new)
         if await self.nameless(new) or nameless:
@@ -363,8 +375,7 @@ class Paths:
         return await self._looked_up(Loc(parent=parent, name=name), ())
 
     async def _looked_up(self, loc: Loc, above: Sequence[Loc]) -> Place:
-        """Look up a name below the directories that lead `above` it, if they are given. If a brick finds an object
-        without a gfid there, this call gives it one."""
+        """Look up a name, verifying the ancestors in `above` if given. An object without a gfid is assigned one."""
         wind, top, call = self.caller.wind, self.caller.top, self.caller.making()
         try:
             reply = await (wind(top.lookup_along, call, [*above, loc]) if above else wind(top.lookup, call, loc))
@@ -375,6 +386,6 @@ class Paths:
         return Place(loc.parent, loc.name, reply.iatt)
 
     async def target(self, place: Place) -> bytes:
-        """The text of a symlink."""
+        """Return a symlink's target."""
         wound = self.caller.top.readlink
         return (await self.caller.wind(wound, self.caller.call, place.loc, TARGET_BYTES_MAX)).target

@@ -1,5 +1,7 @@
-"""Questions to the running nodes of a graph: to each brick its latency and its space, to each afr what it has to heal
-and its advice, to each server how the volume is that it serves, to each volume of a cluster whether it may be changed.
+"""Status queries to the running nodes of a graph.
+
+Bricks are asked for latency and space, afrs for pending heals and advice, servers for the status of the volume they
+serve, and GlusterFS volumes whether they are writable.
 """
 
 from __future__ import annotations
@@ -27,20 +29,19 @@ PROBE_SECONDS = 5.0
 
 
 async def present_state(graph: Graph) -> NodeStatus:
-    """Which nodes are up. If another program has the disks, it is asked."""
+    """Return which nodes are up, without probing. If another process owns the bricks, ask it."""
     owner = owner_of(graph)
     return status_of(graph.top, {}, {}) if owner is None else await owner.status()
 
 
 async def asked(top: Translator) -> NodeStatus:
-    """The state of a node and of all below it, after each was asked."""
+    """Probe a node and everything below it, and return their status."""
     nodes = children_first(top)
     return status_of(top, await waiting(nodes), await probe(nodes))
 
 
 async def probe(nodes: Sequence[Translator]) -> dict[str, Probe]:
-    """Ask every afr, every volume of a cluster, and every leaf that is up, all at the same time. Answers that come in
-    time, by the name of the node."""
+    """Probe every afr, GlusterFS volume and online leaf concurrently. Return the timely results by node name."""
     from volgraph.translators.cluster.afr import Afr
 
     found: dict[str, Probe] = {}
@@ -80,7 +81,7 @@ async def _ask_mirror(afr: Afr) -> Probe:
 
 async def _ask_leaf(leaf: Translator) -> Probe:
     clock = leaf.seams.clock
-    began = clock.time_ns()  # not monotonic(): the time of an event loop may stand still during one turn
+    began = clock.time_ns()  # not monotonic(): a loop's clock may be frozen within one iteration
     reply = await leaf.lookup(Call(), ROOT_LOC)
     latency = max(0, clock.time_ns() - began) / 1e9
     suspect = bool((reply.xdata or {}).get(SUSPECT_KEY))
@@ -93,7 +94,7 @@ async def _ask_leaf(leaf: Translator) -> Probe:
 
 
 async def status_behind(client: Translator) -> NodeStatus | None:
-    """How the volume at the server is. None: the server does not tell, as GlusterFS does not, or it makes no sense."""
+    """Return the status of a served volume, or None if it is malformed or unavailable, as with GlusterFS."""
     with suppress(OSError, ValueError, RecursionError):
         values: Mapping[str, bytes] = (await client.getxattr(Call(), ROOT_LOC, STATUS_KEY)).values
         return node_from_json(json.loads(values.get(STATUS_KEY, b"")))

@@ -1,4 +1,4 @@
-"""Commands that a person types next: in words that a shell takes as they are."""
+"""Building suggested command lines, quoted for a shell."""
 
 from __future__ import annotations
 
@@ -21,33 +21,35 @@ _ESCAPES = {7: r"\a", 8: r"\b", 9: r"\t", 10: r"\n", 11: r"\v", 12: r"\f", 13: r
 
 @frozen
 class SpecWords:
-    """The spec as a person has named it, with the options that say how it is read."""
+    """A spec as the user named it, with the options that control how it is read."""
 
     name: str
     options: Sequence[str] = ()
 
     def command(self, command: str, *words: str, path: str = "", after: str = "") -> str:
-        """`volgraph heal --accept b photos.vol`. With a `path` it ends in `photos.vol:/path`. `after`: the word behind
-        the spec. Secret parameters are redacted."""
+        """Return a command line such as `volgraph heal --accept b photos.vol`.
+
+        With `path`, the spec becomes `photos.vol:/path`. `after` is an argument that follows the spec. Secret
+        parameters are redacted.
+        """
         place = f"{self.name}:{path}" if path else self.name
         line = ["volgraph", command, *redacted(self.options), *words, place, *([after] if after else [])]
         return " ".join(quoted(word) if "'" in word or not word.isprintable() else shlex.quote(word) for word in line)
 
 
 def spec_words(graph: Graph) -> SpecWords:
-    """The spec of a graph as a person may type it, unless it is no file."""
+    """Return a graph's spec as a command names it, or the placeholder `SPEC` if it is not a file."""
     return SpecWords(spec_file(graph) or "SPEC")
 
 
 def spec_file(graph: Graph) -> str:
-    """ "" if the spec is a text, comes from a server, or was made in Python."""
+    """Return the spec's file name, or "" if the spec was given as text or the graph was built in Python."""
     filename = "<" if graph.spec is None else graph.spec.filename
     return "" if filename.startswith("<") else filename
 
 
 def quoted(name: str) -> str:
-    """A name as a person can type it into a shell: in quotes if needed, with `$'\\n'` for characters that cannot be
-    seen."""
+    """Quote a name for a shell if needed, using `$'\\n'` escapes for unprintable characters."""
     if name and all(char in _PLAIN or (char >= "\x80" and char.isprintable()) for char in name):
         return name
     if "'" in name and name.isprintable() and not set(name) & set('"$\\`!'):

@@ -1,4 +1,4 @@
-"""Work on many files of a volume that another process serves. Each step waits for the network, so the waits overlap."""
+"""Bounded concurrency, to overlap network latency when working on many files of a served volume."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import anyio
 T = TypeVar("T")
 
 AT_ONCE = 16
-"""How many files are worked on at the same time."""
+"""The number of items processed concurrently."""
 
 
 async def side_by_side(work: Callable[[T], Awaitable[object]], items: Sequence[T]) -> None:
-    """Do the work for each item. They begin in their order, `AT_ONCE` at a time.
+    """Run `work` on each item, starting them in order, `AT_ONCE` at a time.
 
-    After an error no further item begins. Those under way are finished, and then the first error is raised as it is, in
-    no group. It gets the notes of the others, which say what was left behind.
+    After an error no more items start, and those running finish. The first error is then raised directly, not in an
+    exception group. It gets the notes of the others, which say what was left behind.
     """
     left, cancelled = iter(items), anyio.get_cancelled_exc_class()
     errors: list[BaseException] = []
@@ -30,7 +30,7 @@ async def side_by_side(work: Callable[[T], Awaitable[object]], items: Sequence[T
                 await work(item)
         except (cancelled, GeneratorExit):
             raise
-        except BaseException as error:  # also KeyboardInterrupt: a task that raised it would stop the loop
+        except BaseException as error:  # includes KeyboardInterrupt, which would stop the loop if a task raised it
             errors.append(error)
 
     async with anyio.create_task_group() as group:

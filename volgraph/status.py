@@ -1,4 +1,4 @@
-"""What `Volume.status` returns: the state of each node of the graph."""
+"""The result of `Volume.status`: the state of each node of a graph."""
 
 from __future__ import annotations
 
@@ -16,54 +16,71 @@ if TYPE_CHECKING:
 
 @frozen
 class HealProgress:
-    """How far a heal has come that is at work now, in objects: files, directories and the like."""
+    """The progress of a running heal, counted in objects (files, directories and so on)."""
 
     done: int
     total: int
-    """All that is known so far. More may be found on the way."""
+    """The objects known so far. More may be found during the heal."""
     seconds_left: float | None = None
-    """None: too early to say."""
+    """None if there is no estimate."""
     begun: float = 0.0
-    """What is done of the long files that are healed now: 0.5 is half a file."""
+    """The completed fraction of the large files now being healed: 0.5 is half a file."""
     bytes: int = 0
-    """What was copied and compared so far."""
+    """The bytes copied and compared so far."""
     fills: bool = False
-    """A new copy is being filled. Most objects are found on the way then: `total` and `percent` say little."""
+    """A new replica is being filled. Most objects are then discovered late, so `total` and `percent` mean little."""
 
     @property
     def percent(self) -> int:
-        """100 only when nothing is left."""
+        """The percentage done. It is 100 only when nothing is left."""
         return min(100, int(100 * (self.done + self.begun) / self.total)) if self.total else 100
 
 
 @frozen
 class NodeStatus:
-    """One node of a graph.
+    """The status of one node of a graph. Times are in seconds since the epoch.
+
+    For any node:
 
     - `state`: up, down or unknown. `reason`: why the node is not up.
-    - `way_back`: what a person does about a node that is down or read-only, such as `start the server on nas`.
-    - `health`: warnings. A copy that is behind `misses` so many objects. A brick that is up may be suspect (its machine
-      went down while the brick was in use), full or read-only. An afr, up or down, names the children that are kept
-      out, or empty beside full ones, and what to do; and those that a running program does not count on yet.
-    - `pending`: how many objects are to be healed. None: not asked yet, or the node does not replicate.
-    - `latency` in seconds, `size` and `free` in bytes: the last answer of a leaf. None: not asked yet, or no answer.
-    - `is_mirror`: its children are copies of each other.
-    - `conflicts`: how many of those `pending` wait for a person's decision. `unfinished`: how many were being changed
-      when a program was killed, or a copy went away.
-    - `misses`: how many objects are to be healed on this copy. `lacks`: how many bytes that takes. `removes`: at
-      least so many names there were removed from the volume, and a heal removes them. `damaged`: paths that its disk
-      cannot read, as its file system is damaged. `kept_out`: why it takes no part though it is up, and what to do; or
-      that it was forgotten, and is away.
-    - `away_since`: when it went away, if that was seen. All times are in seconds since 1970.
-    - `may_be_newer`: this copy is away, or only its mount point is here, and it may have taken changes without those
-      that are up: they cannot know.
-    - `progress` of the heal that an afr has at work. `healed_at`, `compared_at`: when its last heal ended, and its last
-      comparison of all files.
-    - `last_change`: of a mirror without one of its copies: when the others took a change, or were compared with all.
-    - `versions`: how many other versions of files a mirror has kept beside them, until a person removes these.
-    - `behind`: for a client, the volume at the server, if that told it.
-    - `server`: for a client, the server in use, as HOST:PORT. `standbys`: the other entries of its `remote-host`.
-    - `spec`: for a volume behind a server, the path of its spec on that machine, then the options that read it.
+    - `way_back`: the remedy for a node that is down or read-only, such as `start the server on nas`.
+    - `health`: warnings. A stale replica reports `misses N`. A brick that is up may be suspect (its machine went down
+      while it was in use), full or read-only. An afr, up or down, names the children that are quarantined, or empty
+      beside full ones, with the remedy; and those that a running client does not rely on yet.
+
+    For a leaf:
+
+    - `latency` in seconds, `size` and `free` in bytes: from the last probe. None if not probed, or without a reply.
+
+    For a mirror:
+
+    - `is_mirror`: true, meaning that the children are replicas of each other.
+    - `pending`: the number of objects to heal. None if not queried yet, or for other nodes.
+    - `conflicts`: how many of those need the operator's decision. `unfinished`: how many were being changed when a
+      client was killed or a replica went offline.
+    - `progress`: that of the running heal, if any.
+    - `healed_at`, `compared_at`: when the last heal, and the last comparison of all files, ended.
+    - `last_change`: while a replica is missing, when the others were last changed or compared with all replicas.
+    - `versions`: the number of conflict copies that the operator has not removed yet.
+
+    For a replica:
+
+    - `misses`: the number of objects to heal on it. `lacks`: the bytes that this needs.
+    - `removes`: a lower bound on the entries that were deleted from the volume and that a heal will remove from it.
+    - `damaged`: the paths that it cannot read because its file system is damaged.
+    - `kept_out`: why it is quarantined although it is up, with the remedy; or that it was forgotten and is offline.
+    - `away_since`: when it went offline, if that was observed.
+    - `may_be_newer`: it is offline or just an empty mount point, and may have changes that the online replicas cannot
+      know about.
+
+    For a protocol client:
+
+    - `behind`: the status of the served volume, if the server reported it.
+    - `server`: the server in use, as HOST:PORT. `standbys`: the other entries of its `remote-host`.
+
+    For a volume behind a server:
+
+    - `spec`: the path of its spec on that machine, followed by the options for reading it.
     """
 
     name: str
@@ -98,11 +115,11 @@ class NodeStatus:
     spec: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
-        """Short, as people see it in a notebook: `<mirror up: a up, b down>`."""
+        """Return a short form for notebooks: `<mirror up: a up, b down>`."""
         return f"<{self._in_short(': {}')}>"
 
     def __str__(self) -> str:
-        """The tree that `volgraph status` prints."""
+        """Return the tree that `volgraph status` prints."""
         from volgraph.graph.render import Strokes
 
         from .commands.health_lines import tree_of
@@ -116,14 +133,14 @@ class NodeStatus:
 
 @frozen
 class Probe:
-    """The answers of one node that do not stand in its memory.
+    """The parts of one node's status that need I/O to obtain.
 
-    - A leaf: `latency`, in seconds, of one lookup of the root, and `size` and `free`, in bytes: the space that an
-      ordinary user may take. A client: the volume `behind` its server.
-    - An afr: `advice`, what a person should do about its children, or ""; when its last heal and comparison ended;
-      without one of its copies, when the others took the `last_change`; how many `versions` were kept; and the copies
-      that are here, and `unused` by a running program.
-    - A volume of a cluster: `advice`, if it is read-only.
+    - For a leaf: the `latency` of one lookup of the root, in seconds, and `size` and `free` in bytes, where `free` is
+      what an unprivileged user may take. For a client, also the volume `behind` its server.
+    - For an afr: `advice` about its children, or ""; when its last heal and comparison ended; the `last_change` of the
+      others while a replica is missing; the number of conflict copies (`versions`); and the online replicas that are
+      `unused` by a running client.
+    - For a GlusterFS volume: `advice`, if it is read-only.
     """
 
     latency: float | None = None
@@ -141,17 +158,17 @@ class Probe:
 
 NOT_ASKED = Probe()
 READ_ONLY = "read-only"
-"""The word in `NodeStatus.health` of a brick that is up and cannot be written."""
+"""The entry in `NodeStatus.health` for a brick that is up but not writable."""
 UNIFY = ("cluster/unify", "Unify")
-"""Its types: that of a node is the name of its class if the graph was built in Python."""
+"""The type names of a unify. In a graph built in Python, a node's type is its class name."""
 NOT_USED_YET = "a running program does not count on"
-"""So begins the warning of a mirror about a copy that is back and misses nothing, of which a program does not know."""
+"""Starts a mirror's warning about a replica that is back and current, which a running client does not know yet."""
 
 
 def status_of(top: Translator, waiting: Mapping[str, Waiting], probes: Mapping[str, Probe]) -> NodeStatus:
-    """`waiting`: what is to be healed. `probes`: the answers of the leaves and afrs. Both are by the name of the node.
+    """Build the status tree from the pending heals and the probe results, both keyed by node name.
 
-    A node with two parents has one status, which stands below both.
+    A node with two parents has one status object, which appears below both.
     """
     from volgraph.translators.cluster.afr import Afr
     from volgraph.translators.cluster.afr.children.identities import UNKNOWN
@@ -213,7 +230,7 @@ def status_of(top: Translator, waiting: Mapping[str, Waiting], probes: Mapping[s
 
 
 FORGOTTEN = "it was forgotten"
-"""Why a copy will take no part that is away."""
+"""The `kept_out` reason of an offline replica that was forgotten."""
 
 
 def _progress(mirror: Afr) -> HealProgress | None:
@@ -226,7 +243,7 @@ def _progress(mirror: Afr) -> HealProgress | None:
 
 
 def _reason(node: Translator) -> str:
-    """Why a node is not up; "" if it is up."""
+    """Return why a node is not up, or "" if it is."""
     if node.down_reason or node.state is not State.UNKNOWN:
         return node.down_reason
     silent = [child.name for child in node.below if child.state is State.UNKNOWN]
@@ -234,12 +251,12 @@ def _reason(node: Translator) -> str:
 
 
 def missed(count: int) -> str:
-    """How the `health` of a copy that is behind tells it; "" if it is not."""
+    """Return the `health` entry for a stale replica, or "" if `count` is 0."""
     return f"misses {count}" if count else ""
 
 
 def _health(node: Translator, probe: Probe) -> tuple[str, ...]:
-    """A local brick tells its health as an attribute; a brick behind a server tells it in the reply to a probe."""
+    """Return a node's warnings. A local brick has them as an attribute; a served one reports them to a probe."""
     if node.state is not State.UP:
         return (probe.advice,) if probe.advice else ()
     said: str = getattr(node, "health", "")

@@ -1,4 +1,4 @@
-"""`NodeStatus` as JSON, and back. What another process tells is checked: it may send anything."""
+"""JSON encoding and decoding of `NodeStatus`. Decoding validates everything, since the sender is untrusted."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TIME_MAX = 253402300799.0
 
 
 def node_as_json(node: NodeStatus) -> dict[str, Any]:
-    """A value for `json.dumps`."""
+    """Return a status tree as a JSON value."""
     return {**attrs.asdict(node, recurse=False), **_parts_of(node)}
 
 
@@ -35,8 +35,10 @@ def _parts_of(node: NodeStatus) -> dict[str, Any]:
 
 
 def node_from_json(told: object) -> NodeStatus:
-    """Keys that are not known are left out, and missing ones have their defaults: the other process may be older or
-    newer. EPROTO."""
+    """Decode a status tree. Raise EPROTO if it is malformed.
+
+    Unknown keys are ignored and missing ones get defaults, because the sender may be an older or newer version.
+    """
     fields = Fields.of(told)
     progress, behind = fields.get("progress", dict, None), fields.get("behind", dict, None)
     return NodeStatus(
@@ -80,7 +82,7 @@ def _progress(fields: Fields) -> HealProgress:
 
 
 class Fields:
-    """The fields of a JSON object. EPROTO: a value is of another kind than it has to be."""
+    """Typed access to the fields of a JSON object. A value of the wrong type raises EPROTO."""
 
     def __init__(self, told: Mapping[str, Any]) -> None:
         self._told = told
@@ -107,7 +109,7 @@ class Fields:
         return tuple(values)
 
     def number(self, key: str) -> float | None:
-        """A number that is not negative."""
+        """Return a finite, non-negative number, or None if it is absent."""
         value = self._told.get(key)
         if value is None:
             return None

@@ -1,4 +1,4 @@
-"""Text of whole files, as Python's own `open` reads and writes it."""
+"""Encoding and decoding the text of whole files, as the builtin `open` does."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import io
 
 
 def encoded(text: str, encoding: str | None = None, errors: str | None = None, newline: str | None = None) -> bytes:
-    """The bytes of a file with this text. TypeError LookupError ValueError."""
+    """Return the bytes of a file with this text. Raise TypeError, LookupError or ValueError for bad arguments."""
     if not isinstance(text, str):
         raise TypeError(f"text is needed here, not {type(text).__name__}: for bytes there is write_bytes")
     codecs.lookup_error(errors or "strict")

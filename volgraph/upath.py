@@ -10,11 +10,11 @@ from upath import UPath
 from .fsspec_options import usable
 from .fsspec_paths import url_of
 
-get_filesystem_class("volgraph")  # upath takes the rules of a URL from a filesystem only if its class is loaded
+get_filesystem_class("volgraph")  # upath uses a file system's URL rules only once its class is loaded
 
 
 class VolumePath(UPath):
-    """Its text names the spec, too, so that other programs find the volume by it."""
+    """A `UPath` in a volume. Its string form includes the spec, so other libraries can find the volume from it."""
 
     __slots__ = ()
 
@@ -28,14 +28,14 @@ class VolumePath(UPath):
         return url_of(self.storage_options["spec"], self.path)
 
     def rmdir(self, recursive: bool = False) -> None:
-        """As that of `pathlib`, it removes an empty directory only, unless `recursive`."""
+        """Remove a directory. As in `pathlib` it must be empty, unless `recursive` is set."""
         if recursive:
             super().rmdir(recursive=True)
         else:
             self.fs.rmdir(self.path)
 
     def unlink(self, missing_ok: bool = False) -> None:
-        """Also a symlink that leads nowhere."""
+        """Remove a file or symlink, even a dangling one. Raise ENOENT if it is absent, unless `missing_ok`."""
         try:
             self.fs.rm_file(self.path)
         except FileNotFoundError:

@@ -1,8 +1,7 @@
-"""`Volume`: the files of an opened graph, as an application uses them.
+"""`Volume`: the application's interface to an open graph.
 
-Its methods are in four files: attributes in `volume_attributes`, names and directories in `volume_names`, open files in
-`volume_files`; copying, healing and status are here. Their modules are imported on first use, as most programs need
-none of them.
+Attribute, namespace and file methods come from the base classes; copying, healing and status are defined here. Their
+implementations are imported on first use, since most applications need none of them.
 """
 
 from __future__ import annotations
@@ -33,14 +32,22 @@ if TYPE_CHECKING:
 
 
 class Volume(VolumeFiles):
-    """An opened graph: `async with volgraph.open("mirror.vol") as vol`. Any number of tasks may use one Volume.
+    """An open volume: `async with volgraph.open("mirror.vol") as vol`.
 
-    A path is str, bytes or PathLike, and begins at the root of the volume. Errors are OSError with an errno, and name
-    the path. ENOTCONN: too few copies can be reached. EIO: no copy can be trusted, or the disk of a brick failed.
+    Any number of tasks on the event loop that opened it may use it concurrently. Methods named after functions in `os`
+    behave like them. A path is a str, bytes or PathLike, and is resolved from the root of the volume.
+
+    Errors are `OSError` with an errno, and name the path. Besides those listed for each method, expect:
+
+    - ENOENT, ENOTDIR, ELOOP or EACCES if a path cannot be resolved, and ValueError if it contains a NUL.
+    - ENOTCONN if too few replicas are reachable, in which case a change may or may not have been applied. It is also
+      raised after the volume is closed, and in a forked child.
+    - EIO if no replica can be trusted, as in a conflict, or if a brick's disk failed.
+    - EDEADLK if the volume is used from another thread's event loop.
     """
 
     def __init__(self, graph: Graph, umask: int | None = None, label: str = "") -> None:
-        """`umask` None: the umask of the process. With a `label`, errors name `label:path`."""
+        """Wrap a running graph. `umask` defaults to the process's. With `label`, errors name `label:path`."""
         if not isinstance(graph, Graph):
             raise TypeError(
                 "a Volume is opened: write `async with volgraph.open(SPEC)`, or `with volgraph.open_sync(SPEC)`"
@@ -64,19 +71,22 @@ class Volume(VolumeFiles):
         progress: Progress | None = None,
         on_error: OnError | None = None,
     ) -> CopyCount:
-        """Copy a local file, or a directory with everything below it, to `path`, as `cp -a` does. Modes, times,
-        extended attributes, symlinks, hard links within the tree, holes, fifos and devices are kept; owners too if root
-        copies.
+        """Copy a local file or directory tree to `path`, as `cp -a` does, and return the counts.
 
-        If `path` is a directory, it is filled; if it is a file, it is overwritten. If a file cannot be copied
-        completely and the copy has made it, it is removed, because half a file looks whole. A file that was there
-        before is left incomplete, and the error has a note that says so. It is not touched if the free space is known
-        to be too small.
+        Modes, times, extended attributes, symlinks, hard links within the tree, holes, fifos and devices are preserved,
+        and so are owners when run as root.
 
-        `choose(path)` decides for each local path below `source` whether it is copied. `progress(path, bytes)` is
-        called for each path that is done, with the bytes copied since the last call; for a long file several times.
-        `on_error(error)` is called for each name that cannot be copied, and the copy goes on. Without `on_error` the
-        first error ends the copy. EINVAL: a copy onto or into itself, or into a brick of the volume.
+        An existing directory at `path` is merged into, and an existing file is overwritten. If a file cannot be copied
+        completely, a newly created one is removed, because a partial file looks complete. An existing one is left
+        incomplete, with a note on the error that says so. It is not touched if the free space is known to be too small.
+
+        - `choose(path)` returns whether to copy each local path below `source`.
+        - `progress(path, bytes)` is called for each finished path, and repeatedly for a large file, with the bytes
+          copied since the last call.
+        - `on_error(error)` is called for each entry that fails, and the copy continues. Without it, the first error is
+          raised.
+
+        Raise EINVAL for a copy onto or into itself, or into a brick of the volume.
         """
         copy = copying.Copy(copying.LocalTree(), copying.VolumeTree(self), choose, progress, on_error)
         return await copy.run(os.fsdecode(source), os.fsdecode(path))
@@ -90,8 +100,10 @@ class Volume(VolumeFiles):
         progress: Progress | None = None,
         on_error: OnError | None = None,
     ) -> CopyCount:
-        """Copy a file, or a directory with everything below it, to a local path, as `copy_in`. Below `target` no local
-        symlink is followed."""
+        """Copy a file or directory tree to the local path `target`, and return the counts.
+
+        The options and errors are those of `copy_in`. No local symlink below `target` is followed.
+        """
         copy = copying.Copy(copying.VolumeTree(self), copying.LocalTree(), choose, progress, on_error)
         return await copy.run(os.fsdecode(path), os.fsdecode(target))
 
@@ -99,11 +111,12 @@ class Volume(VolumeFiles):
     async def mounted(
         self, directory: StrPath, *, cache: float = 1.0, read_only: bool = False, allow_other: bool = False
     ) -> AsyncIterator[str]:
-        """Let every program use the volume as a directory: `async with vol.mounted("photos")`. The options are those of
-        `volgraph mount`. On asyncio only.
+        """Mount the volume for the duration of a block: `async with vol.mounted("photos")`. Yield the mount point.
 
-        The thread of the event loop answers what is asked there. So it must not use the directory itself, nor start a
-        program in it: it would wait for its own answer. `open_sync` has a thread of its own for that.
+        The options are those of `volgraph mount`. This needs asyncio, and raises EOPNOTSUPP on trio.
+
+        The event loop's thread serves the mount, so it must not access the directory or start a process in it: that
+        would deadlock. `open_sync` avoids this by running the loop in its own thread.
         """
         if running_loop() is None:
             raise OSError(errno.EOPNOTSUPP, "a volume can be mounted on asyncio only, and not on trio")
@@ -130,26 +143,28 @@ class Volume(VolumeFiles):
         progress: healing.Progress | None = None,
         rate: float | None = None,
     ) -> HealReport:
-        """Heal what is marked at or below `path`, in every afr of the graph. Returns when nothing more can be healed.
+        """Heal everything pending at or below `path`, in every mirror, and return a report.
 
-        Mirrors behind servers are healed too. A replica there that is offline or quarantined is reported as pending.
+        The call returns when nothing more can be healed. Conflicts and objects that fail are listed in the report, not
+        raised. The report also includes what other heals repair during the call. Mirrors behind servers are healed too;
+        a replica there that is offline or quarantined is reported as pending.
 
-        `verify` (or `full`): compare everything, bytes too, not only what is marked.
+        - `verify` (or `full`): compare everything, including contents, not just objects with pending counters.
+        - `resolve`: the version that wins each conflict: `source=CHILD`, `newest`, `largest` or `majority`. A tie is
+          refused, and nothing but conflicts is affected. The other versions are saved beside the file as
+          `x.conflict-CHILD-DATE`, or deleted with `discard`.
+        - `accept`: a child to fill from the others. It may be quarantined (a new, emptied or restored disk), or an
+          empty replica beside a directory that already had files. This implies `verify`. It acts like the command's
+          `--accept --anyway`: it proceeds even if the other replicas lack changes that only the former disk has.
+        - `join`: with `accept`, merge the files of a disk from another mirror into this one.
+        - `progress(report)`: called with each object as soon as it is healed, and after each step with what is left.
+          Some objects get their paths only at the end. An exception from it aborts the heal.
+        - `rate`: the limit on copying and comparing, in bytes per second. Without it a heal runs at full speed, but
+          leaves half of the time to concurrent users of the mirror.
 
-        `resolve`: the version that counts in each conflict: `source=CHILD`, `newest`, `largest` or `majority`; a tie is
-        refused. It changes nothing but conflicts. The other versions stay beside the file, as `x.conflict-CHILD-DATE`;
-        with `discard` they are removed.
-
-        `accept`: the name of a child to be filled from the others. The child may be kept out (a new, emptied or
-        restored disk), or an empty copy beside a directory that was already full. ENOTEMPTY: the disk belongs to
-        another mirror, and has files. With `join` they are joined with those of this one.
-
-        `progress(report)` is called with each object as soon as it is healed, and after each step with what is left.
-        The paths of some objects are found only at the end. EINVAL: no such child, or no such rule.
-
-        `rate`: copy and compare at most so many bytes a second. Without it a heal is as fast as it can be, but leaves
-        half of the time to callers that work with the mirror meanwhile. What other heals mend during the call is in the
-        report, too.
+        Raise EINVAL for an unknown child or rule, a `rate` that is not positive, or `discard` without `resolve`. Raise
+        ENOTEMPTY if the accepted disk has files of another mirror and `join` is not set, and ENOTCONN if the volume is
+        down.
         """
         if rate is not None and not rate > 0:
             raise OSError(errno.EINVAL, f"rate={rate}: write a number of bytes above 0")
@@ -172,8 +187,10 @@ class Volume(VolumeFiles):
         return report
 
     async def pending(self, path: StrPath = "/") -> HealReport:
-        """What is still to be healed at or below `path`: with names, and with the versions of each conflict. Nothing is
-        changed. ENOENT."""
+        """Report what needs healing at or below `path`, with paths and the versions of each conflict.
+
+        Nothing is changed. Raise ENOENT if no replica has the path.
+        """
         if (owner := owner_of(self.graph)) is not None:
             return await owner.pending(path)
         from . import healing
@@ -190,8 +207,10 @@ class Volume(VolumeFiles):
         await require_path(self.graph, path)
 
     async def probe(self) -> NodeStatus:
-        """Ask every brick that is up for its latency and space, then return `status()`. Values that a brick does not
-        send within five seconds are None."""
+        """Measure the latency and space of every online brick, then return `status()`.
+
+        Values that a brick does not deliver within five seconds are None.
+        """
         if (owner := owner_of(self.graph)) is not None:
             self._told = await owner.status()
             return self._told
@@ -201,10 +220,11 @@ class Volume(VolumeFiles):
         return self.status()
 
     def status(self) -> NodeStatus:
-        """The graph from the top down, each node with its state. The number of objects to heal is that of the last
-        `pending()` or `heal()`; latency and space are those of the last `probe()`. Before that they are None.
+        """Return the status tree of the graph, without any I/O.
 
-        If another program has the disks, this is what that program answered to the last `probe()`."""
+        Heal counts are from the last `pending()` or `heal()`, and latency and space from the last `probe()`; until then
+        they are None. If another process owns the bricks, this is its reply to the last `probe()`.
+        """
         if self._told is not None and self.graph.top.state is State.UP:
             return self._told
         from .status import status_of
@@ -212,8 +232,10 @@ class Volume(VolumeFiles):
         return status_of(self.graph.top, self._waiting, self._probes)
 
     async def health(self, spec: str = "") -> Health:
-        """Is all well, and what does a person type if not? Every node is asked now. `spec`: the name of the spec in the
-        commands, as the person has typed it."""
+        """Query every node, and return a verdict with suggested next steps.
+
+        `spec` is the name to use for the spec in the suggested commands. It defaults to the label or the spec's file.
+        """
         from .health import health_of
         from .shell_words import spec_words
 

@@ -1,4 +1,4 @@
-"""The part of a Volume that reads and changes attributes. Methods are named after those of `os`, and do the same."""
+"""The `Volume` methods that read and change attributes. They behave like their namesakes in `os`."""
 
 from __future__ import annotations
 
@@ -15,18 +15,22 @@ from .errors import StrPath, at_path, retry_stale
 from .paths import Paths
 
 HIDDEN_KEYS = "trusted.afr."
-"""The marks of cluster/afr. Applications cannot see or set them."""
+"""The prefix of the changelog xattrs of `cluster/afr`. Applications can neither see nor set them."""
 BRICKS_KEYS = ("trusted.gfid", "trusted.glusterfs.volume-id", "trusted.glusterfs.mdata", "trusted.pgfid.")
-"""The attributes of the bricks, or how their names begin. A brick ignores an attempt to set one, as GlusterFS does, so
-the attempt is refused here (EPERM)."""
+"""The names or prefixes of the bricks' own xattrs.
+
+A brick silently ignores attempts to set them, as GlusterFS does, so they are refused here with EPERM.
+"""
 
 
 class VolumeAttributes:
-    """As in `os`, a value that is not a number is a TypeError. It is checked before any fop, as a brick might store
-    it."""
+    """The attribute methods of `Volume`.
+
+    As in `os`, a non-numeric value raises TypeError. That is checked before any fop, since a brick might store it.
+    """
 
     def __init__(self, graph: Graph, umask: int | None = None, label: str = "") -> None:
-        """`umask` None: the umask of the process. With a `label`, errors name `label:path`."""
+        """Wrap a running graph. `umask` defaults to the process's. With `label`, errors name `label:path`."""
         self.graph = graph
         self._caller = Caller(graph, process_umask() if umask is None else umask, label)
         self._paths = Paths(self._caller)
@@ -39,19 +43,22 @@ class VolumeAttributes:
 
     @retry_stale
     async def stat(self, path: StrPath, follow_symlinks: bool = True) -> os.stat_result:
-        """ENOENT ENOTDIR ELOOP. The inode number is made from the gfid; `st_dev` is 0."""
+        """Return the attributes of a path. The inode number is derived from the gfid, and `st_dev` is 0.
+
+        Raise ENOENT, ENOTDIR or ELOOP if the path cannot be resolved.
+        """
         if self._caller.owes_a_yield():
             await self._caller.yield_now()
         place = self._paths.at_once(path, follow_symlinks) or await self._paths.find(path, follow=follow_symlinks)
         return stat_result(place.found)
 
     async def lstat(self, path: StrPath) -> os.stat_result:
-        """As stat, but a symlink is not followed."""
+        """Like `stat`, but do not follow a final symlink."""
         return await self.stat(path, follow_symlinks=False)
 
     @retry_stale
     async def statvfs(self, path: StrPath) -> os.statvfs_result:
-        """The space of the volume that holds the path."""
+        """Return the space and inode counts of the volume that holds the path."""
         place = await self._paths.find(path)
         space = await self._caller.wind(self._caller.top.statfs, self._caller.call, place.loc)
         blocks = (space.bsize, space.frsize, space.blocks, space.bfree, space.bavail)
@@ -60,13 +67,13 @@ class VolumeAttributes:
     # --- changes ---------------------------------------------------------------------------------------------------
 
     async def chmod(self, path: StrPath, mode: int, follow_symlinks: bool = True) -> None:
-        """Set the permission bits. EPERM; EINVAL: `mode` does not fit into 32 bits."""
+        """Set the permission bits. Raise EPERM if not permitted, and EINVAL if `mode` does not fit in 32 bits."""
         if not is_mode(index(mode)):
             raise at_path(fail(errno.EINVAL), self._caller.named(path))
         await self._setattr(path, NewAttributes(mode=mode & 0o7777), follow_symlinks)
 
     async def chown(self, path: StrPath, uid: int, gid: int, follow_symlinks: bool = True) -> None:
-        """Set owner and group; -1 leaves the present one. EPERM."""
+        """Set the owner and group; -1 leaves one unchanged. Raise EPERM if not permitted."""
         new = NewAttributes(uid=None if uid == -1 else index(uid), gid=None if gid == -1 else index(gid))
         await self._setattr(path, new, follow_symlinks)
 
@@ -78,7 +85,10 @@ class VolumeAttributes:
         ns: tuple[int, int] | None = None,
         follow_symlinks: bool = True,
     ) -> None:
-        """Set access and modification time: in seconds, in nanoseconds (`ns`), or to now. EPERM."""
+        """Set the access and modification times, to `times` in seconds, `ns` in nanoseconds, or the current time.
+
+        Raise EPERM if not permitted, and ValueError if both `times` and `ns` are given.
+        """
         if times is not None and ns is not None:
             raise ValueError("utime: you may specify either 'times' or 'ns' but not both")
         if times is not None:
@@ -94,7 +104,11 @@ class VolumeAttributes:
 
     @retry_stale
     async def truncate(self, path: StrPath, size: int) -> None:
-        """Cut or extend a file. EISDIR EFBIG; EINVAL: `size` is below 0, or this is no regular file."""
+        """Shrink or extend a file to `size` bytes.
+
+        Raise EISDIR for a directory, EINVAL for another non-regular file or a negative size, and EFBIG if the size is
+        too large.
+        """
         size = index(size)
         if size < 0:
             raise fail(errno.EINVAL)
@@ -108,7 +122,7 @@ class VolumeAttributes:
     # --- extended attributes ---------------------------------------------------------------------------------------
 
     async def getxattr(self, path: StrPath, name: str | bytes, follow_symlinks: bool = True) -> bytes:
-        """ENODATA: there is no attribute of this name."""
+        """Return the value of an extended attribute. Raise ENODATA if it is absent, and for `trusted.afr.*`."""
         key = os.fsdecode(name)
         found = {} if key.startswith(HIDDEN_KEYS) else await self._getxattr(path, key, follow_symlinks)
         if key not in found:
@@ -116,7 +130,7 @@ class VolumeAttributes:
         return found[key]
 
     async def listxattr(self, path: StrPath, follow_symlinks: bool = True) -> list[str]:
-        """The names of all attributes, without the marks of cluster/afr."""
+        """Return the names of all extended attributes, except the `trusted.afr.*` changelog."""
         found = await self._getxattr(path, None, follow_symlinks)
         return [name for name in found if not name.startswith(HIDDEN_KEYS)]
 
@@ -129,7 +143,11 @@ class VolumeAttributes:
     async def setxattr(
         self, path: StrPath, name: str | bytes, value: bytes, flags: int = 0, follow_symlinks: bool = True
     ) -> None:
-        """EEXIST (XATTR_CREATE) ENODATA (XATTR_REPLACE) ENOSPC; EPERM, also for the attributes of bricks and afrs."""
+        """Set an extended attribute.
+
+        Raise EEXIST with `os.XATTR_CREATE` if it exists, ENODATA with `os.XATTR_REPLACE` if it does not, and ENOSPC if
+        it does not fit. Raise EPERM if not permitted, which includes the internal attributes of bricks and mirrors.
+        """
         key, data = self._settable(name), bytes(memoryview(value))  # bytes(5) would be five zeros
         flags = index(flags)
         place = await self._paths.find(path, follow=follow_symlinks)
@@ -137,7 +155,7 @@ class VolumeAttributes:
 
     @retry_stale
     async def removexattr(self, path: StrPath, name: str | bytes, follow_symlinks: bool = True) -> None:
-        """ENODATA EPERM."""
+        """Remove an extended attribute. Raise ENODATA if it is absent, and EPERM as for `setxattr`."""
         key = self._settable(name)
         place = await self._paths.find(path, follow=follow_symlinks)
         await self._caller.wind(self._caller.top.removexattr, self._caller.call, place.loc, key)

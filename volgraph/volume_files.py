@@ -1,4 +1,4 @@
-"""The part of a Volume that opens files, and reads and writes whole ones."""
+"""The `Volume` methods that open files, and that read and write whole files."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ READ = Mode.parse("rb")
 
 class VolumeFiles(OfOneProcess, VolumeNames):
     _leave: Callable[[VolumeFiles], Awaitable[None]] | None = None
-    """Tells the keeper of the graph that this volume is not used any more."""
+    """Notifies the graph's keeper that this volume is no longer in use."""
 
     def __init__(self, graph: Graph, umask: int | None = None, label: str = "") -> None:
         super().__init__(graph, umask, label)
@@ -36,7 +36,11 @@ class VolumeFiles(OfOneProcess, VolumeNames):
             may_keep_locks(graph)
 
     async def write_bytes(self, path: StrPath, data: bytes | bytearray | memoryview) -> int:
-        """Make the file, or replace its contents. Returns the number of bytes. ENOENT EISDIR ENOSPC."""
+        """Create a file or overwrite its contents. Return the number of bytes written.
+
+        An existing file is truncated and rewritten in place, so the update is not atomic. Raise ENOENT if the parent is
+        missing, EISDIR for a directory, ENOSPC if the volume is full, and TypeError if `data` is not bytes-like.
+        """
         view = octets(data)
         if await self._made_whole(path, WholeFile(view), 0o666 & ~self._caller.umask):
             return len(view)
@@ -44,7 +48,7 @@ class VolumeFiles(OfOneProcess, VolumeNames):
             return await file.write(view)
 
     async def read_bytes(self, path: StrPath) -> bytes:
-        """The whole file. ENOENT EISDIR."""
+        """Return the contents of a file. Raise ENOENT if it does not exist, and EISDIR for a directory."""
         return await self._read(path)
 
     async def write_text(
@@ -55,22 +59,28 @@ class VolumeFiles(OfOneProcess, VolumeNames):
         errors: str | None = None,
         newline: str | None = None,
     ) -> int:
-        """As `write_bytes`, for text. Returns the number of characters."""
+        """Like `write_bytes`, for text. Return the number of characters written.
+
+        `encoding`, `errors` and `newline` are as for the builtin `open`. An encoding error leaves the file untouched.
+        """
         await self.write_bytes(path, encoded(text, encoding, errors, newline))
         return len(text)
 
     async def read_text(
         self, path: StrPath, encoding: str = "utf-8", errors: str | None = None, newline: str | None = None
     ) -> str:
-        """The text of the whole file. Every end of a line is a `\\n`, unless `newline` says otherwise."""
+        """Like `read_bytes`, for text. `encoding`, `errors` and `newline` are as for the builtin `open`.
+
+        By default every line ending is translated to a newline character.
+        """
         return decoded(await self.read_bytes(path), encoding, errors, newline)
 
     @retry_stale
     async def fsync(self, path: StrPath) -> None:
-        """After this returns, a loss of power takes away nothing of a file, or no name of a directory.
+        """Make a file's contents, or a directory's entries, survive a power loss.
 
-        A new file needs both: `await vol.fsync("/d/new")`, then `await vol.fsync("/d")`. ENOENT; EACCES: the caller may
-        not read it.
+        A new file needs both: `await vol.fsync("/d/new")`, then `await vol.fsync("/d")`. Raise ENOENT if the path does
+        not exist, and EACCES if the caller may not read it.
         """
         found = (await self._paths.find(path)).found
         if not found.is_dir:
@@ -84,14 +94,20 @@ class VolumeFiles(OfOneProcess, VolumeNames):
             caller.top.release(fd)
 
     def open(self, path: StrPath, mode: str = "rb", permissions: int = 0o666) -> Opening:
-        """Open a file: `async with vol.open(path, "r+b") as file`. The modes are those of `open`, always binary and
-        unbuffered. A new file gets `permissions`, less the umask. ENOENT EEXIST EISDIR EACCES."""
+        """Open a `File`: `async with vol.open(path, "r+b") as file`, or `file = await vol.open(path)`.
+
+        The modes are those of the builtin `open`, but files are always binary and unbuffered. An invalid mode, or one
+        with `t`, raises ValueError. A new file gets `permissions`, masked by the umask.
+
+        Raise ENOENT if the file (or, when creating, its parent) is missing, EEXIST in mode `x` if it exists, EISDIR for
+        a directory, and EACCES if access is denied.
+        """
         parsed = Mode.parse(mode)
         return Opening(lambda: self._open(path, parsed, permissions))
 
     @retry_stale
     async def _open(self, path: StrPath, mode: Mode, permissions: int, follow: bool = True) -> File:
-        """ELOOP: a symlink, with `follow` False."""
+        """Open or create a file. If `follow` is false, a symlink raises ELOOP."""
         follow = follow and not mode.exclusive
         if self._caller.owes_a_yield():
             await self._caller.yield_now()
@@ -109,13 +125,13 @@ class VolumeFiles(OfOneProcess, VolumeNames):
             except FileExistsError:
                 if mode.exclusive:
                     raise
-                place = await self._paths.place(path, follow=True)  # another client was faster: open its file
+                place = await self._paths.place(path, follow=True)  # another client created it first: open that file
         elif mode.exclusive:
             raise fail(errno.EEXIST)
         return await self._open_there(path, place, mode)
 
     async def _open_there(self, path: StrPath, place: Place, mode: Mode) -> File:
-        """Open the file that was found at the path. ENOENT EISDIR ENOTDIR ELOOP."""
+        """Open the file that a path resolved to. Raise ENOENT, EISDIR, ENOTDIR or ELOOP."""
         if place.found.is_dir:
             raise fail(errno.EISDIR)
         if place.found.is_symlink:
@@ -132,8 +148,10 @@ class VolumeFiles(OfOneProcess, VolumeNames):
     async def _made_whole(
         self, path: StrPath, file: WholeFile, mode: int, xattrs: Mapping[str, bytes] = NO_XATTRS, follow: bool = True
     ) -> bool:
-        """Make a small file that gets its name when it is complete. False: there is an object already, or the volume
-        cannot make it so; then the caller opens the file and fills it. ENOENT ENOSPC."""
+        """Create a small file with its contents in one atomic fop. May raise ENOENT or ENOSPC.
+
+        Return False if the path exists or the volume cannot do this. The caller then opens the file and writes it.
+        """
         caller = self._caller
         if len(file.contents) > WHOLE_MAX or not caller.top.whole_files:
             return False
@@ -158,7 +176,7 @@ class VolumeFiles(OfOneProcess, VolumeNames):
 
     @retry_stale
     async def _read(self, path: StrPath) -> bytes:
-        """A whole file. A small one need not be opened: one copy is asked for its bytes."""
+        """Read a whole file. A small one is read from one replica without being opened."""
         caller = self._caller
         if caller.owes_a_yield():
             await caller.yield_now()
@@ -166,7 +184,7 @@ class VolumeFiles(OfOneProcess, VolumeNames):
         small = place.iatt if place.iatt and place.iatt.is_file and place.iatt.size <= WHOLE_MAX else None
         if small is not None and caller.top.whole_files and not wants_directory(as_bytes(path)):
             reply = await caller.top.readv(caller.call, Fd(small.gfid), small.size + 1, 0)
-            if len(reply.data) == small.size:  # else it has changed meanwhile
+            if len(reply.data) == small.size:  # otherwise it changed concurrently
                 return bytes(reply.data)
         async with await self._open_there(path, place, READ) as file:
             return await file.read()
@@ -188,7 +206,7 @@ class VolumeFiles(OfOneProcess, VolumeNames):
         return file
 
     async def _or_drop(self, file: File, step: Awaitable[object]) -> None:
-        """The last step of an open. If it fails, the file is given back."""
+        """Await the last step of an open, and release the file if it fails."""
         try:
             await step
         except BaseException:
@@ -202,11 +220,14 @@ class VolumeFiles(OfOneProcess, VolumeNames):
 
     @property
     def _files(self) -> list[File]:
-        """Those that are open."""
+        """The open files."""
         return [file for each in list(self._caller.files.values()) if (file := each()) is not None]
 
     def close(self) -> None:
-        """Release every open file and lock. `volgraph.open` does this at the end of its `async with`."""
+        """Release every open file and lock, without flushing. Leaving the `volgraph.open` block does this.
+
+        The graph keeps running. Use `aclose` for a volume from `volgraph.connect`.
+        """
         for file in self._files:
             file.drop()
         while self._caller.forgotten:
@@ -220,7 +241,10 @@ class VolumeFiles(OfOneProcess, VolumeNames):
         await self.aclose()
 
     async def aclose(self) -> None:
-        """Close a volume of `volgraph.connect`, its files and its locks. Closing twice is no error."""
+        """Close a volume from `volgraph.connect`, with its files and locks. Closing twice is allowed.
+
+        This does nothing for a volume from `volgraph.open`, which is closed at the end of its block.
+        """
         leave, self._leave = self._leave, None
         if leave is not None:
             self.close()
@@ -230,8 +254,11 @@ class VolumeFiles(OfOneProcess, VolumeNames):
 
 @contextmanager
 def _unless_declined() -> Iterator[None]:
-    """Around a call that makes a file without a look. If it has made none, the caller goes on behind the block: only
-    the look tells whether the error is the right one. A full disk can still open the file that has the name."""
+    """Suppress the errors of a checked create that certainly created nothing, so that the caller falls back.
+
+    Only a lookup can show whether the error is the right one. A full disk, for example, can still open an existing
+    file.
+    """
     try:
         yield
     except OSError as error:
@@ -243,7 +270,7 @@ _callers: WeakSet[Caller] = WeakSet()
 
 
 def _in_forked_child() -> None:
-    """The event loop, the connections and the hold on local disks belong to the parent."""
+    """Disable the inherited volumes: their event loop, connections and brick locks belong to the parent."""
     for caller in _callers:
         caller.end(FORKED)
 

@@ -1,5 +1,4 @@
-"""The part of a Volume that makes, lists, moves and removes names. Methods are named after those of `os`, and do the
-same."""
+"""The `Volume` methods that create, list, move and remove entries. They behave like their namesakes in `os`."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ from .side_by_side import side_by_side
 from .volume_attributes import VolumeAttributes
 
 NO_OBJECT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
-"""With these errors a path leads to nothing."""
+"""The errors that mean a path does not resolve to anything."""
 
 
 def _raise(error: OSError) -> None:
@@ -31,19 +30,22 @@ def _raise(error: OSError) -> None:
 
 class VolumeNames(VolumeAttributes):
     async def exists(self, path: StrPath) -> bool:
-        """Is there an object? Symlinks are followed. Errors other than ENOENT, ENOTDIR and ELOOP are raised."""
+        """Return whether a path exists, following symlinks.
+
+        Unlike `os.path.exists`, this raises any error other than ENOENT, ENOTDIR and ELOOP.
+        """
         return await self._mode(path) is not None
 
     async def isdir(self, path: StrPath) -> bool:
-        """Is there a directory, or a symlink to one? Errors are those of `exists`."""
+        """Return whether a path is a directory or a symlink to one. Errors are raised as for `exists`."""
         return mode_bits.S_ISDIR(await self._mode(path) or 0)
 
     async def isfile(self, path: StrPath) -> bool:
-        """Is there a regular file, or a symlink to one? Errors are those of `exists`."""
+        """Return whether a path is a regular file or a symlink to one. Errors are raised as for `exists`."""
         return mode_bits.S_ISREG(await self._mode(path) or 0)
 
     async def _mode(self, path: StrPath) -> int | None:
-        """None: there is no object."""
+        """Return `st_mode`, or None if the path does not exist."""
         try:
             return (await self.stat(path)).st_mode
         except OSError as error:
@@ -52,8 +54,10 @@ class VolumeNames(VolumeAttributes):
             raise
 
     async def access(self, path: StrPath, mode: int) -> bool:
-        """May the caller use the object as `mode` says: `os.R_OK`, `os.W_OK`, `os.X_OK`, `os.F_OK`? Errors are those of
-        `exists`."""
+        """Return whether the caller has the access in `mode`: `os.F_OK`, or `os.R_OK`, `os.W_OK` and `os.X_OK` bits.
+
+        ENOENT, ENOTDIR, ELOOP, EACCES, EPERM and EROFS give False. Any other error is raised.
+        """
         try:
             await self._access(path, index(mode))
         except OSError as error:
@@ -70,7 +74,10 @@ class VolumeNames(VolumeAttributes):
     # --- listings --------------------------------------------------------------------------------------------------
 
     async def listdir(self, path: AnyStr | os.PathLike[AnyStr]) -> list[AnyStr]:
-        """The names in a directory. ENOTDIR."""
+        """Return the names in a directory, in arbitrary order and without `.` and `..`.
+
+        They are bytes if `path` is. Raise ENOTDIR if it is not a directory.
+        """
         return [as_given(path, name) for name in await self._listdir(path)]
 
     @retry_stale
@@ -79,8 +86,10 @@ class VolumeNames(VolumeAttributes):
         return [entry.name for entry in (await directories.entries(self._caller, place.found.gfid)).whole()]
 
     async def scandir(self, path: AnyStr | os.PathLike[AnyStr]) -> AsyncIterator[DirEntry[AnyStr]]:
-        """The entries of a directory with their attributes. ENOTDIR. If a part of the directory cannot be read, the
-        error comes after the entries that can."""
+        """Yield a `DirEntry` for each entry of a directory. Raise ENOTDIR if it is not a directory.
+
+        If only part of the directory can be read, the error is raised after the readable entries.
+        """
         above = os.fspath(path)
         listed, folder = await self._scan(path), os.path.join(above, above[:0])
         for name, found in listed.entries:
@@ -100,12 +109,14 @@ class VolumeNames(VolumeAttributes):
         topdown: bool = True,
         onerror: Callable[[OSError], object] | None = None,
     ) -> AsyncIterator[tuple[AnyStr, list[AnyStr], list[AnyStr]]]:
-        """(directory, names of directories, other names) for every directory of the tree, as `os.walk`. Top down, the
-        caller may remove names from the second, and the walk skips these directories. Symlinks are not followed.
+        """Yield (directory, subdirectory names, other names) for every directory of a tree, like `os.walk`.
 
-        A directory below `path` that has vanished meanwhile is passed over. Unlike in `os.walk`, any other error is
-        raised: a part of a tree must not be taken for the whole. `onerror` gets every error instead, and unless it
-        raises, the walk goes on without that directory.
+        With `topdown`, the caller may remove subdirectory names to skip them. Symlinks are not followed, and are listed
+        among the other names even if they point to a directory.
+
+        A directory below `path` that vanishes is skipped. Unlike in `os.walk`, any other error is raised, so that a
+        partial tree is never mistaken for the whole. If `onerror` is given it receives every error instead, and unless
+        it raises, the walk continues without that directory.
         """
         async with aclosing(self._walk(path, topdown, onerror is not None)) as steps:
             async for step in steps:
@@ -117,7 +128,7 @@ class VolumeNames(VolumeAttributes):
     async def _walk(
         self, path: AnyStr | os.PathLike[AnyStr], topdown: bool, with_errors: bool
     ) -> AsyncGenerator[tuple[AnyStr, list[AnyStr], list[AnyStr]] | OSError, None]:
-        """`with_errors`: the error of a directory that cannot be listed is a step, too."""
+        """Walk a tree. With `with_errors`, also yield the error of each directory that cannot be listed."""
         top = os.fspath(path)
         todo: list[tuple[AnyStr, list[AnyStr] | None, list[AnyStr]]] = [(top, None, [])]
         while todo:
@@ -141,21 +152,28 @@ class VolumeNames(VolumeAttributes):
                 todo.append((above, directories, others))
             todo.extend((os.path.join(above, name), None, []) for name in reversed(directories))
 
-    # --- making ----------------------------------------------------------------------------------------------------
+    # --- creating --------------------------------------------------------------------------------------------------
 
     @retry_stale
     async def mkdir(self, path: StrPath, mode: int = 0o777) -> None:
-        """EEXIST ENOENT (its parent) ENOSPC; EINVAL: `mode` does not fit into 32 bits."""
+        """Create a directory with `mode`, masked by the umask.
+
+        Raise EEXIST if the name is taken, ENOENT if the parent is missing, ENOSPC if the volume is full, and EINVAL if
+        `mode` does not fit in 32 bits.
+        """
         caller = self._caller
         if not is_mode(index(mode)):
             raise fail(errno.EINVAL)
         place = await self._paths.to_make(path, directory=True)
-        allowed = mode & 0o1777 & ~caller.umask  # as mkdir(2), which sets no set-id bits
+        allowed = mode & 0o1777 & ~caller.umask  # like mkdir(2), ignore the set-id bits
         await caller.wind(caller.top.mkdir, caller.making(), place.loc, allowed, caller.umask)
 
     async def makedirs(self, path: StrPath, mode: int = 0o777, exist_ok: bool = False) -> None:
-        """Make a directory, and the missing ones above it. ENOTDIR; EEXIST: the name is taken. With `exist_ok` a
-        directory that is already there is no error."""
+        """Create a directory and any missing ancestors. Unlike in `os.makedirs`, the ancestors get `mode` too.
+
+        Raise ENOTDIR if an ancestor is not a directory, and EEXIST if the name is taken, unless it is a directory and
+        `exist_ok` is set.
+        """
         above = os.fsencode(path)
         missing: list[bytes] = []
         while (above := os.path.dirname(above.rstrip(b"/"))).strip(b"/") and not await self.exists(above):
@@ -164,7 +182,7 @@ class VolumeNames(VolumeAttributes):
             try:
                 await self.mkdir(each, mode)
             except FileExistsError:
-                continue  # another client was faster
+                continue  # another client created it first
         try:
             await self.mkdir(path, mode)
         except FileExistsError:
@@ -173,8 +191,11 @@ class VolumeNames(VolumeAttributes):
 
     @retry_stale
     async def mknod(self, path: StrPath, mode: int = 0o600, device: int = 0) -> None:
-        """Make a fifo, a socket or a device, or an empty file. `mode` has the type: `stat.S_IFIFO | 0o600`. EEXIST
-        ENOENT (its parent) ENOSPC; EPERM: only root may make devices."""
+        """Create a fifo, socket, device or empty file. `mode` includes the type, as in `stat.S_IFIFO | 0o600`.
+
+        Raise EEXIST if the name is taken, ENOENT if the parent is missing, ENOSPC if the volume is full, and EPERM for
+        a device unless the caller is root.
+        """
         caller, mode, device = self._caller, index(mode), index(device)
         place = await self._paths.to_make(path)
         mode = mode if mode_bits.S_IFMT(mode) else mode | mode_bits.S_IFREG
@@ -182,8 +203,10 @@ class VolumeNames(VolumeAttributes):
 
     @retry_stale_pair
     async def link(self, old: StrPath, new: StrPath) -> None:
-        """Give a file one more name. A symlink is not followed: it gets the name itself. EEXIST EPERM (a directory)
-        EMLINK."""
+        """Create `new` as a hard link to `old`. If `old` is a symlink, link the symlink itself.
+
+        Raise EEXIST if `new` exists, EPERM if `old` is a directory, and EMLINK if it has too many links.
+        """
         source = await self._paths.find(old, follow=False)
         target = await self._paths.to_make(new)
         if source.found.is_dir:
@@ -191,7 +214,10 @@ class VolumeNames(VolumeAttributes):
         await self._caller.wind(self._caller.top.link, self._caller.call, source.loc, target.loc)
 
     async def symlink(self, target: StrPath, path: StrPath) -> None:
-        """Make a symlink at `path` that leads to `target`. EEXIST ENOENT (its parent)."""
+        """Create a symlink at `path` that points to `target`.
+
+        Raise EEXIST if the name is taken, and ENOENT if the parent is missing or `target` is empty.
+        """
         await self._symlink(path, as_bytes(target))
 
     @retry_stale
@@ -201,7 +227,7 @@ class VolumeNames(VolumeAttributes):
         await caller.wind(caller.top.symlink, caller.making(), target, place.loc, caller.umask)
 
     async def readlink(self, path: AnyStr | os.PathLike[AnyStr]) -> AnyStr:
-        """The path that a symlink leads to. EINVAL: this is no symlink."""
+        """Return a symlink's target, as bytes if `path` is. Raise EINVAL if the path is not a symlink."""
         return as_given(path, await self._readlink(path))
 
     @retry_stale
@@ -215,30 +241,34 @@ class VolumeNames(VolumeAttributes):
 
     @retry_stale_pair
     async def rename(self, old: StrPath, new: StrPath) -> None:
-        """Move a name. An object at the new name is replaced. ENOENT EISDIR ENOTDIR ENOTEMPTY EINVAL (into itself);
-        EBUSY: a path has no name to move, because it is the root, or ends in dots."""
+        """Rename `old` to `new`, replacing any object there. If both are links to one file, do nothing.
+
+        As rename(2) does, raise ENOENT if `old` or the new parent is missing, EISDIR or ENOTDIR if only one of the two
+        is a directory, ENOTEMPTY if `new` is a non-empty directory, and EINVAL for a move into itself. Raise EBUSY if
+        either path is the root or ends in `.` or `..`.
+        """
         caller, paths = self._caller, self._paths
         if caller.owes_a_yield():
             await caller.yield_now()
         if (source := paths.at_once(old)) is None or (target := paths.at_once(new)) is None:
             source, target = await paths.to_move(old, new)
         if target.iatt is not None and target.iatt.gfid == source.found.gfid:
-            if (await paths.place(old)).found.gfid != source.found.gfid:  # ENOENT: another client has just moved it
+            if (await paths.place(old)).found.gfid != source.found.gfid:  # ENOENT if another client just moved it
                 raise fail(errno.ESTALE)
-            return  # Two names of one file, or one name twice. A brick of GlusterFS would lose what leads to its gfid.
+            return  # The same file. A GlusterFS brick would lose its gfid handle in this rename.
         await caller.graph.top.rename(caller.call, source.loc, target.loc)
 
     async def replace(self, old: StrPath, new: StrPath) -> None:
-        """As `rename`, which replaces, too: `os` has both names."""
+        """An alias of `rename`, as in `os`."""
         await self.rename(old, new)
 
     async def remove(self, path: StrPath) -> None:
-        """As `unlink`: `os` has both names."""
+        """An alias of `unlink`, as in `os`."""
         await self.unlink(path)
 
     @retry_stale
     async def unlink(self, path: StrPath) -> None:
-        """Remove the name of a file, or of anything else but a directory. ENOENT EISDIR."""
+        """Remove a file or any other non-directory. Raise ENOENT if it is absent, and EISDIR for a directory."""
         caller = self._caller
         if caller.owes_a_yield():
             await caller.yield_now()
@@ -253,8 +283,11 @@ class VolumeNames(VolumeAttributes):
 
     @retry_stale
     async def rmdir(self, path: StrPath) -> None:
-        """Remove an empty directory. ENOENT ENOTDIR ENOTEMPTY (also for a path that ends in `..`) EBUSY (the root)
-        EINVAL (a path that ends in `.`)."""
+        """Remove an empty directory.
+
+        Raise ENOENT if it is absent, ENOTDIR if it is not a directory, ENOTEMPTY if it has entries or the path ends in
+        `..`, EINVAL if the path ends in `.`, and EBUSY for the root.
+        """
         if await self._paths.nameless(path):
             last = as_bytes(path).rstrip(b"/").rpartition(b"/")[2]
             raise fail({b"..": errno.ENOTEMPTY, b".": errno.EINVAL}.get(last, errno.EBUSY))
@@ -264,7 +297,10 @@ class VolumeNames(VolumeAttributes):
         await self._caller.wind(self._caller.top.rmdir, self._caller.call, place.loc)
 
     async def removedirs(self, path: StrPath) -> None:
-        """Remove an empty directory, and then each one above it that is empty by that."""
+        """Remove an empty directory, then each ancestor until one cannot be removed.
+
+        The errors are those of `rmdir` for `path` itself. Errors for the ancestors are ignored.
+        """
         await self.rmdir(path)
         above = os.fsencode(path).rstrip(b"/")
         with suppress(OSError):
@@ -272,15 +308,19 @@ class VolumeNames(VolumeAttributes):
                 await self.rmdir(above)
 
     async def rmtree(self, path: StrPath) -> None:
-        """Remove a directory and everything below it. The root itself stays. ENOTDIR, also for a symlink to a
-        directory, with or without a slash behind it."""
+        """Remove a directory and everything below it. The root is emptied but not removed.
+
+        Raise ENOTDIR if the path is not a directory. That includes a symlink to one, with or without a trailing slash.
+        The first error stops the removal and is raised.
+        """
         st, raw = await self.lstat(path), os.fsencode(path)
-        if raw.endswith(b"/") and raw.strip(b"/"):  # else the directory behind the symlink would be emptied first
+        if raw.endswith(b"/") and raw.strip(b"/"):  # otherwise the symlink's target would be emptied first
             st = await self.lstat(raw.rstrip(b"/"))
         if not mode_bits.S_ISDIR(st.st_mode):
             raise at_path(fail(errno.ENOTDIR), self._caller.named(path))
         top = "/" if st.st_ino == ROOT_GFID.ino else os.fsdecode(path)  # a path such as `/a/..` means the root too
-        async for above, _, others in self.walk(top, topdown=False, onerror=_raise):  # what vanished may be renamed
+        # a vanished directory may have been renamed
+        async for above, _, others in self.walk(top, topdown=False, onerror=_raise):
             files = [os.path.join(above, name) for name in others]
             if self._caller.waits_for_others:
                 await side_by_side(self.unlink, files)

@@ -1,7 +1,7 @@
-"""`VolumeSync`: `Volume` for programs without an event loop.
+"""`VolumeSync`: a blocking `Volume`, for code without an event loop.
 
-Each method runs the async method of the same name on the event loop of another thread, and waits for it. So parameters,
-answers and errors are the same.
+Each method runs the async method of the same name on another thread's event loop and waits for it, so parameters,
+results and errors are the same.
 """
 
 from __future__ import annotations
@@ -41,7 +41,11 @@ TextMode: TypeAlias = Literal[
 
 
 class VolumeSync(OfOneProcess, Blocking):
-    """`Volume` with blocking methods: `with volgraph.open_sync("mirror.vol") as vol`. Any thread may use it."""
+    """A `Volume` with blocking methods: `with volgraph.open_sync("mirror.vol") as vol`.
+
+    Any thread may use it. Parameters, results and errors are those of `Volume`. Callbacks such as `progress` run on the
+    volume's thread, where calling the same volume raises EDEADLK.
+    """
 
     _wrapped: Volume
 
@@ -71,7 +75,7 @@ class VolumeSync(OfOneProcess, Blocking):
         topdown: bool = True,
         onerror: Callable[[OSError], object] | None = None,
     ) -> Steps[tuple[AnyStr, list[AnyStr], list[AnyStr]]]:
-        """As `Volume.walk`. `onerror` runs in the thread that iterates, so it may use the volume."""
+        """Like `Volume.walk`. `onerror` runs in the iterating thread, so it may use the volume."""
 
         def each() -> Generator[tuple[AnyStr, list[AnyStr], list[AnyStr]], None, None]:
             for step in self._walk(path, topdown, onerror is not None):
@@ -127,11 +131,13 @@ class VolumeSync(OfOneProcess, Blocking):
         errors: str | None = None,
         newline: str | None = None,
     ) -> FileSync | BufferedFile | io.TextIOWrapper:
-        """Open a file: `with vol.open(path, "r+") as file`. A new file gets `permissions`, less the umask.
+        """Open a file: `with vol.open(path, "r+") as file`. A new file gets `permissions`, masked by the umask.
 
-        The modes are those of Python's `open`, but a file is binary and has no buffer unless you ask for it: `t` in the
-        mode or an `encoding` gives text (UTF-8, if not said), `buffering=-1` a buffer of the usual size. ENOENT EEXIST
-        EISDIR EACCES.
+        The modes are those of the builtin `open`, but the default is a binary, unbuffered `FileSync`. A `t` in the mode
+        or an `encoding` gives a buffered text file, UTF-8 by default. `buffering=-1` adds a buffer of the default size.
+
+        The errors are those of `Volume.open`. Invalid arguments raise ValueError, TypeError or LookupError before the
+        file is created or truncated.
         """
         layers = Layers.of(mode, buffering, encoding, errors, newline)
         opening = self._wrapped.open(path, layers.mode, permissions)
@@ -147,18 +153,20 @@ class VolumeSync(OfOneProcess, Blocking):
         self.close()
 
     def close(self) -> None:
-        """Close a volume of `volgraph.connect_sync`, its files and its locks. What their buffers hold is written first,
-        also what text or compression holds that a program has put over a file. Closing twice is no error; in a forked
-        process it does nothing."""
+        """Close the volume, with its files and locks.
+
+        Buffered data is written first, including that in any text or compression layer that the application has put on
+        a file. Closing twice is allowed. In a forked child this does nothing.
+        """
         if self._closed or self._is_inherited:
             return
         self._closed = True
-        with ExitStack() as steps:  # the last one first, and each of them even if others fail
+        with ExitStack() as steps:  # run in reverse order, each even if others fail
             if self._when_closed is not None:
                 steps.callback(self._when_closed)
             steps.callback(self._wait, self._wrapped.aclose)
             for layer in layers_above([file for file in self._wrapped._files if file._mode.writable]):
-                if not isinstance(layer, FileSync):  # it holds nothing back
+                if not isinstance(layer, FileSync):  # it buffers nothing
                     steps.callback(layer.close)
 
     @property
@@ -171,12 +179,14 @@ class VolumeSync(OfOneProcess, Blocking):
         return self._portal.wait(function, *args, **kwargs)
 
     def _catch_up(self) -> None:
-        """Write what the buffers of forgotten files held. Not in a callback of the volume, which cannot wait for it:
-        the next call does it."""
+        """Write the buffered data of garbage-collected files.
+
+        In a callback on the volume's loop, which cannot wait, this is left to the next call.
+        """
         while self._todo and running_loop() is not self._portal.loop:
             try:
                 work = self._todo.popleft()
-            except IndexError:  # another thread was faster
+            except IndexError:  # another thread got there first
                 return
             try:
                 self._portal.wait(work)
@@ -187,11 +197,11 @@ class VolumeSync(OfOneProcess, Blocking):
         self._todo.append(work)
 
     def status(self) -> NodeStatus:
-        """As `Volume.status`. If another program has the disks, it is asked now, as `probe` does."""
+        """Like `Volume.status`, but if another process owns the bricks, query it now as `probe` does."""
 
         async def told() -> NodeStatus:
             if owner_of(self.graph) is not None and self.graph.top.state is State.UP:
-                with suppress(OSError):  # it has just ended
+                with suppress(OSError):  # the owner has just exited
                     return await self._wrapped.probe()
             return self._wrapped.status()
 

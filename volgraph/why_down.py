@@ -1,4 +1,4 @@
-"""Why a volume is down, in one sentence: each reason once, though many nodes may have it."""
+"""A one-line explanation of why a volume is down, without repeating reasons that many nodes share."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from volgraph.graph.lazy_attrs import frozen
 
 @frozen
 class DownNode:
-    """A node that is not up. `reason` often begins with its place: `nas:/bricks/b: Connection refused`."""
+    """A node that is not up. `reason` often starts with a location: `nas:/bricks/b: Connection refused`."""
 
     name: str
     reason: str
@@ -17,8 +17,11 @@ class DownNode:
 
 
 def why_down(nodes: Iterable[DownNode]) -> str:
-    """`nodes`: the lowest first. What a node says again of one below is left out. Nodes that differ in their places
-    alone, and need the same from a person, are named together."""
+    """Summarise the down nodes, which are given lowest first.
+
+    A reason that repeats a lower node's is omitted. Nodes that differ only in location, and have the same remedy, are
+    listed together.
+    """
     said, groups = list[str](), dict[tuple[str, str], list[DownNode]]()
     for node in nodes:
         if any(node.reason in known and node.way_back in known for known in said):
@@ -30,7 +33,7 @@ def why_down(nodes: Iterable[DownNode]) -> str:
 
 
 def _sentence(group: list[DownNode]) -> str:
-    """Of one node, `b: nas: Connection refused`. Of several, `b (nas:/b), c (nas:/c): Connection refused`."""
+    """Format one node as `b: nas: Connection refused`, or several as `b (nas:/b), c (nas:/c): Connection refused`."""
     first = group[0]
     if len(group) == 1:
         return f"{first.name}: {first.reason}{_in_brackets(first.way_back)}"
