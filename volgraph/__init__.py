@@ -3,7 +3,7 @@
     async with volgraph.open("mirror.vol") as vol:
         await vol.write_bytes("/a", b"text")
 
-Everything here is loaded on first use, so that `import volgraph` costs next to nothing.
+Every exported name is imported on first use, which keeps `import volgraph` fast.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 """The command line: `volgraph COMMAND ...`.
 
-The exit status is 0 if everything is done, 1 after an error, 2 for a wrong command line, and 128 + N if signal N ended
-the command.
+The exit status is 0 on success, 1 after an error, 2 for an invalid command line, and 128 + N if signal N stopped the
+command.
 """
 
 from __future__ import annotations
 
-# Only what `import volgraph` has loaded already. All else is imported below `main`, where Ctrl-C ends quietly.
+# Import only what `import volgraph` has loaded. The rest is imported inside `main`, where Ctrl-C exits quietly.
 import os
 import sys
 from collections.abc import Sequence
@@ -26,7 +26,7 @@ EPILOG = (
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command. Returns the exit status."""
+    """Run one command and return the exit status."""
     try:
         return _run(argv)
     except KeyboardInterrupt:
@@ -56,7 +56,7 @@ def _run(argv: Sequence[str] | None) -> int:
 
 
 def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
-    """For a command that is asked for, only its own module is imported: all together take a fifth of a second."""
+    """Build the parser. Import only the requested command's module, since importing all takes 0.2 s."""
     from .commands import COMMANDS, OTHER_NAMES
     from .commands.parser import CommandParser, OneLineParser, ShowVersion, close_to
 
@@ -83,7 +83,7 @@ def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
 
 
 def _failed(error: Exception) -> int:
-    """Print an error that a person can mend, and return the exit status. Any other error is a bug, and is raised."""
+    """Print an error that the user can fix, and return the exit status. Any other error is a bug, and is raised."""
     from volgraph.graph.faults import WrongReply
     from volgraph.volspec import SpecError
     from volgraph.volspec.errors import printable
@@ -100,13 +100,13 @@ def _failed(error: Exception) -> int:
     if isinstance(error, SpecError):
         print(error, file=sys.stderr)
         return 1
-    if isinstance(error, WrongReply):  # its traceback shows only who has used the reply
+    if isinstance(error, WrongReply):  # its traceback would show only the reply's consumer
         print(f"volgraph: {printable(str(error))}", file=sys.stderr)
         return 1
     if not isinstance(error, OSError):
         raise error
     if isinstance(error, BrokenPipeError) and error.filename is None:
-        # The program that read our output has ended. Without this, Python would raise again when it flushes the rest.
+        # The reader of our output has exited. Redirect stdout, or Python would raise again on its final flush.
         with open(os.devnull, "wb") as nowhere:
             os.dup2(nowhere.fileno(), 1)
         return 1

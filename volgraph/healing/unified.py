@@ -1,4 +1,4 @@
-"""What a heal finds in a cluster/unify: names that the namespace and the children do not agree about."""
+"""Checking a `cluster/unify` for entries on which its namespace and its children disagree."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ if TYPE_CHECKING:
 
 
 async def not_entered(graph: Graph, mirror: str, healed: Iterable[HealItem]) -> list[HealItem]:
-    """Those of the objects that a mirror has healed of which the cluster/unify above it does not know. A person has put
-    them on a disk itself."""
+    """Return the healed objects that the unify above a mirror does not know. They were put on a disk out of band."""
     from volgraph.translators.cluster.unify import Unify
 
     found = []
@@ -39,11 +38,13 @@ async def look_over(
     change: bool = True,
     discard: bool = False,
 ) -> list[Finding]:
-    """What every unify of the graph finds at or below a path. Without `change` nothing is mended.
+    """Check every unify at or below a path, and return the findings. Nothing is repaired unless `change` is set.
 
-    `adopt`: enter what only a child has. ENOTCONN: a child is away. `keep`: the child whose version of a file counts
-    that is on several. EINVAL: there is no unify, or no such child. `discard`: remove the names of lost files.
-    ENOTCONN: a disk is away that may have them.
+    - `adopt`: add the files that only a child has to the namespace. Raise ENOTCONN if a child is offline.
+    - `keep`: the child whose version wins for a file that is on several. Raise EINVAL if there is no such child.
+    - `discard`: remove the entries of lost files. Raise ENOTCONN if a disk that may have them is offline.
+
+    `adopt` and `keep` raise EINVAL if the graph has no unify.
     """
     from volgraph.translators.cluster.unify import Unify
 
@@ -55,7 +56,7 @@ async def look_over(
     names = [child.name for unify in unifies for child in unify.children]
     if keep and keep not in names:
         raise OSError(errno.EINVAL, f"no cluster/unify has a child '{keep}': write one of {', '.join(sorted(names))}")
-    for unify in unifies if discard else ():  # all, before the first one removes a name
+    for unify in unifies if discard else ():  # check all before any removes an entry
         await unify.require_every_disk()
     if discard and await make_way_for_copies(graph, look=True):
         for afr in mirrors_up(graph):
