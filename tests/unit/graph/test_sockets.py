@@ -289,7 +289,6 @@ async def test_closing_a_unix_listener_leaves_the_file_to_its_owner(tmp_path: Pa
     assert (tmp_path / "socket").is_socket()
 
 
-@pytest.mark.filterwarnings("ignore:.*is multi-threaded:DeprecationWarning")  # earlier tests leave idle workers
 async def test_a_forked_child_keeps_no_socket(tmp_path: Path) -> None:
     """Neither the one that listens nor a connection outlives the parent in its child."""
     take, path = Taker(), f"{tmp_path}/door"
