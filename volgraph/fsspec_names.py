@@ -83,8 +83,6 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         With `maxdepth`, remove only entries down to that depth, and the directories that become empty. Raise ENOENT if
         nothing matches, and for an empty path, which does not mean the root.
         """
-        if path == "":
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         found = await self._to_remove(path, recursive and maxdepth is not None, maxdepth)
         for each in outermost(found) if maxdepth is None else reversed(found):
             if not recursive or not await self._is_directory(each):
@@ -99,14 +97,18 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
                 await self._vol.rmtree(each)
 
     async def _to_remove(self, path: Any, recursive: bool, maxdepth: int | None) -> list[str]:
-        """Like `_expand_path`, with two rules that prevent unintended removals.
+        """Like `_expand_path`, with three rules that prevent unintended removals.
 
         - Only `*` makes a pattern. zarr removes names that do not exist, and `run[1]` must not match `run1`.
         - Neither a pattern nor `recursive` follows a symlink.
+        - An empty path raises ENOENT instead of meaning the root, also in a list.
         """
         path = stringify_path(path)
+        paths = [path] if isinstance(path, str) else list(path)
+        if "" in paths:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), "")
         found: set[str] = set()
-        for each in self._strip_protocol([path] if isinstance(path, str) else list(path)):
+        for each in self._strip_protocol(paths):
             is_there = has_magic(each) and await self._is_there(each)
             is_name = is_there or "*" not in each
             try:

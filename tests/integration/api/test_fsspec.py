@@ -1434,3 +1434,19 @@ def test_a_url_in_place_of_a_spec_is_told_the_spec(text: str, tmp_path: Path, mo
     Path("mirror.vol").write_text(MEMORY)
     with pytest.raises(FileNotFoundError, match=r"is mirror\.vol meant\?"):
         volgraph.connect_sync(text)
+
+
+@pytest.mark.parametrize("paths", [[""], ("",), ["/a", ""]])
+def test_an_empty_path_in_a_list_does_not_remove_the_root(fs: VolumeFileSystem, paths: list[str]) -> None:
+    fs.pipe({"/a": b"", "/d/b": b""})
+    with pytest.raises(FileNotFoundError):
+        fs.rm(paths, recursive=True)
+    assert fs.find("/") == ["/a", "/d/b"]
+
+
+@pytest.mark.parametrize(("old", "new"), [("", "/d"), ([""], "/d"), ([""], ["/new"]), (["/a"], [""]), (["/d"], [""])])
+def test_an_empty_path_neither_moves_nor_replaces_the_root(fs: VolumeFileSystem, old: object, new: object) -> None:
+    fs.pipe({"/a": b"", "/d/b": b""})
+    with pytest.raises(OSError):
+        fs.mv(old, new, recursive=True)
+    assert fs.find("/") == ["/a", "/d/b"]
