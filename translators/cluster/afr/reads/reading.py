@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence, Set
 from typing import TypeVar
 
 from volgraph.graph import Call, Fd, Gfid, Loc, Translator, fail
@@ -11,7 +11,7 @@ from volgraph.graph.errors import DAMAGED
 
 from ..replica_set import ReplicaSet
 from .inspecting import INSPECTIONS_MAX, readable_copies, readable_for
-from .strict import certain_copies, certain_for, was_certain
+from .strict import certain_copies, certain_for, certain_under_lock, was_certain
 
 R = TypeVar("R")
 
@@ -53,20 +53,24 @@ async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Tra
 async def _read_strictly(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]]) -> R:
     """Read from a copy that a quorum agrees on.
 
-    If the file changed before the copy replied, a quorum must agree on that change too, or the read is repeated. A file
-    that keeps changing is read at most `INSPECTIONS_MAX` times, and the last reply is returned.
+    If the file changed before the copy replied, a quorum must agree on that change too, or the read is repeated. After
+    `INSPECTIONS_MAX` attempts, a file that keeps changing is read under a lock.
     """
+
+    async def ask_one_of(copies: Set[int]) -> R:
+        chosen = afr.choice.of(copies, target.gfid)
+        return await _ask_in_turn(afr, (chosen, *sorted(copies - {chosen})), ask, fail(errno.EIO, target.gfid))
+
     certain = await certain_for(afr, call, target)
     for _ in range(INSPECTIONS_MAX):
-        chosen = afr.choice.of(certain.keys(), target.gfid)
-        others = sorted(certain.keys() - {chosen})
-        reply = await _ask_in_turn(afr, (chosen, *others), ask, fail(errno.EIO, target.gfid))
+        reply = await ask_one_of(certain.keys())
         if was_certain(reply, certain):
-            break
+            return reply
         certain = await certain_for(afr, call, target)
         if was_certain(reply, certain):
-            break
-    return reply
+            return reply
+    async with certain_under_lock(afr, call, target.gfid) as copies:
+        return await ask_one_of(copies)
 
 
 async def _ask_in_turn(

@@ -10,13 +10,15 @@ With `strict-reads`, each read first asks all children, and returns only what a 
 
 - If the object is being changed, the read waits for the change to end.
 - If a change has failed and left counters, the object is healed first. If that is impossible, the read fails with EIO.
-- If the file changes before the copy is read, all children are asked again.
+- If the file changes before the copy is read, all children are asked again. If it keeps changing, it is read under a
+  lock.
 - A file that has lost its last name cannot be looked up. A caller that has it open reads it by the default rule.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 
 from volgraph.graph import Call, Fd, Flock, Gfid, Iatt, Loc, LockType
 from volgraph.graph.errors import CopiesDiffer
@@ -66,22 +68,43 @@ async def certain_attributes(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[in
     """Return the copies that a quorum agrees on, with their attributes.
 
     Raises EIO if there is no such quorum and a heal cannot establish one now.
+    """
+    inspection = await inspect(afr, call, gfid)
+    if _may_change(inspection):  # a client locks what it changes, so a dirty flag seen under the lock was abandoned
+        async with _read_locked(afr, gfid, next(iter(inspection.copies.values())).iatt.is_dir):
+            inspection = await inspect(afr, call, gfid)
+    good = _agreed(afr, call, inspection)
+    if not good:
+        await afr.heal(gfid)
+        inspection = await inspect(afr, call, gfid)
+        good = _agreed(afr, call, inspection)
+    if not good:
+        raise _no_quorum(afr, gfid)
+    return {child: inspection.copies[child].iatt for child in good}
+
+
+@asynccontextmanager
+async def certain_under_lock(afr: ReplicaSet, call: Call, gfid: Gfid) -> AsyncIterator[frozenset[int]]:
+    """Lock a file against changes, and yield the copies that a quorum agrees on. Raises EIO if there are none."""
+    async with _read_locked(afr, gfid, is_dir=False):
+        good = _agreed(afr, call, await inspect(afr, call, gfid))
+        if not good:
+            raise _no_quorum(afr, gfid)
+        yield good
+
+
+def _agreed(afr: ReplicaSet, call: Call, inspection: Inspection) -> frozenset[int]:
+    """Return the inspected copies that a quorum agrees on, if any.
 
     For internal calls one good copy is enough. If the other replicas are unclean, only an afr above can restore them,
     and to do so it has to read what is here.
     """
     quorum = afr.copies.quorum if call.pid >= 0 else Quorum(len(afr.children), 1)
-    inspection = await inspect(afr, call, gfid)
-    if _may_change(inspection):
-        inspection = await _inspect_under_lock(afr, call, inspection, gfid)
-    good = certain(inspection.good, _may_change(inspection), quorum, inspection.witnesses)
-    if not good:
-        await afr.heal(gfid)
-        inspection = await inspect(afr, call, gfid)
-        good = certain(inspection.good, _may_change(inspection), quorum, inspection.witnesses)
-    if not good:
-        raise CopiesDiffer(f"{afr.name}: too few copies of {gfid.text} are known to be good")
-    return {child: inspection.copies[child].iatt for child in good}
+    return certain(inspection.good, _may_change(inspection), quorum, inspection.witnesses)
+
+
+def _no_quorum(afr: ReplicaSet, gfid: Gfid) -> CopiesDiffer:
+    return CopiesDiffer(f"{afr.name}: too few copies of {gfid.text} are known to be good")
 
 
 def may_be_undone(afr: ReplicaSet, inspection: Inspection) -> bool:
@@ -105,16 +128,12 @@ def _may_change(inspection: Inspection) -> bool:
     return inspection.changing if is_directory else inspection.may_change
 
 
-async def _inspect_under_lock(afr: ReplicaSet, call: Call, inspection: Inspection, gfid: Gfid) -> Inspection:
-    """Inspect a dirty object under a read lock.
-
-    A client holds a lock while it changes the object, so any dirty flag that remains was abandoned.
-    """
-    lock: Lock = InodeLock(Loc(gfid), Flock(LockType.READ))
-    if next(iter(inspection.copies.values())).iatt.is_dir:
-        lock = EntryLock(Loc(gfid), None, LockType.READ)
+@asynccontextmanager
+async def _read_locked(afr: ReplicaSet, gfid: Gfid, is_dir: bool) -> AsyncIterator[None]:
+    """Hold a read lock on a whole file or directory, on all online children."""
+    lock: Lock = EntryLock(Loc(gfid), None, LockType.READ) if is_dir else InodeLock(Loc(gfid), Flock(LockType.READ))
     with afr.transactions.released((gfid,)):
         async with held(
             afr, sorted(afr.copies.up), Call(lk_owner=afr.copies.new_lock_owner()), lock, afr.name, wait=True
         ):
-            return await inspect(afr, call, gfid)
+            yield

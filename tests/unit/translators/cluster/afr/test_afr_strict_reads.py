@@ -12,7 +12,7 @@ import anyio
 import attrs
 import pytest
 
-from tests.support.cluster.bench import Bench, Gate, clients, mirror
+from tests.support.cluster.bench import Bench, Gate, clients, locks_left, mirror
 from volgraph.graph import ROOT_GFID, Fd, Iatt, Loc, fail
 
 pytestmark = pytest.mark.anyio
@@ -274,3 +274,29 @@ async def test_a_copy_that_stays_behind_keeps_no_reader_off() -> None:
         assert (await bench.find("f")).size == 5
         assert await bench.read("f") == b"whole"
         assert await listed(bench) != {}
+
+
+async def test_a_file_that_changes_during_every_retry_is_read_under_a_lock() -> None:
+    """Each read is overtaken by a write that reaches only the replica being read, fails, and is undone by a heal."""
+    async with clients(3, copies=3, strict_reads=True, read_subvolume="b2") as (writer, early, late):
+        await writer.write("f", b"old")
+        fd, theirs = await writer.open("f"), await early.open("f")
+        for switch in writer.switches[:2]:
+            switch.refuse = lambda name, args: fail(errno.ENOTCONN) if name == "writev" else None
+        relay = early.switches[2].relay
+
+        async def after_a_failed_write(fop: Any, *args: Any) -> Any:
+            with pytest.raises(OSError):
+                await writer.top.writev(writer.call, fd, b"new", 0)
+            return await relay(fop, *args)
+
+        def overtaken(fop: Any, *args: Any, **kwargs: Any) -> Any:
+            if fop.__name__ != "readv" or locks_left(early):
+                return relay(fop, *args, **kwargs)
+            return after_a_failed_write(fop, *args)
+
+        early.switches[2].relay = overtaken  # type: ignore[method-assign]
+        seen = bytes((await early.top.readv(early.call, theirs, 9, 0)).data)
+
+        assert seen == await late.read("f") == b"old"
+        assert not locks_left(early)
