@@ -1006,7 +1006,7 @@ class Crawler:
                     await self._log_remarks(directory, remarks)
                 return settled
         except CameOrWent:
-            return await self._settle(Run(), directory, name, frees)
+            return await self._settle(run, directory, name, frees)
         except (OSError, NotNow, SplitBrain):
             return False
         finally:

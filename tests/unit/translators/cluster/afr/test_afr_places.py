@@ -10,7 +10,7 @@ from itertools import chain, combinations
 
 import pytest
 
-from tests.support.cluster.bench import Bench, afr_of, mirror
+from tests.support.cluster.bench import Bench, Gate, afr_of, mirror
 from volgraph.graph import Gfid, Iatt, fail
 from volgraph.translators.cluster.afr.changelog import Counters, Record
 from volgraph.translators.cluster.afr.verdict import Copy, knowing, standing
@@ -241,3 +241,19 @@ async def test_nothing_is_said_of_a_move_once_both_directories_are_told() -> Non
 
         assert any(bench.marks())
         assert not any(key.endswith(MOVED_SUFFIX) for keys in bench.marks() for key in keys)
+
+
+@pytest.mark.anyio
+async def test_a_lookup_settles_a_moved_directory_although_a_replica_returns_meanwhile() -> None:
+    async with mirror(3, quorum_type="auto") as bench:
+        await a_file_or_directory(bench, "directory")
+        to, moved = (await bench.find("to")).gfid, (await bench.find("from/old")).gfid
+        with bench.without(0):
+            await bench.rename("from/old", "to/new")
+        bench.switches[2].turn(False)
+        gate = Gate(bench.switches[0], "entrylk")
+        async with gate.holding(afr_of(bench).healer.settle_place, to, moved):
+            bench.switches[2].turn(True)
+            gate.open()
+
+        assert bench.images_equal()
