@@ -902,7 +902,10 @@ class Crawler:
         if wrong:
             await numbers.unsettled()
         for gfid in missing:
-            await want_copies(self.afr, gfid, wrong[gfid].wanted)
+            try:
+                await want_copies(self.afr, gfid, wrong[gfid].wanted)
+            except NotNow as error:
+                report.pending.append(HealItem(gfid, reason=str(error)))
         if missing:
             report.add(await self.heal(None, False, told=told, pace=pace))
         if report.clean:

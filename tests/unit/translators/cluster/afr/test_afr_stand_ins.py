@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster.bench import Bench, Switch, afr_of, mirror
+from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, mirror
 from tests.support.cluster.identity_bench import mirror as reopened
-from volgraph.graph import ROOT_GFID, Graph, Loc, NewAttributes, link
+from volgraph.graph import ROOT_GFID, Graph, Loc, NewAttributes, fail, link
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.healing.resolving import Policy
 from volgraph.translators.cluster.afr.verdict import Quorum
@@ -368,3 +368,22 @@ async def test_a_write_to_a_file_that_a_heal_has_just_made_goes_to_no_stand_in()
 
         assert (await afr_of(bench).heal()).clean
         assert sizes(bench, "x.txt") == [11, 11, 0]
+
+
+async def test_a_wanted_copy_is_pending_if_the_quorum_is_lost_during_the_heal() -> None:
+    stores = await disks_with("*:1", "x.txt")
+    async with opened(stores, "*:2") as bench:
+        gate = Gate(bench.switches[0], "setxattr")  # the heal records that replica counts are changing
+
+        async def heal() -> None:
+            assert len((await afr_of(bench).heal()).pending) == 1
+
+        async with gate.holding(heal):
+            bench.switches[1].refuse = bench.switches[2].refuse = lambda fop, args: (
+                fail(errno.ENOTCONN) if fop == "lookup" else None
+            )
+            gate.open()
+        bench.switches[1].refuse = bench.switches[2].refuse = lambda fop, args: None
+
+        assert (await afr_of(bench).heal()).clean
+        assert sizes(bench, "x.txt") == [5, 5, 0]
