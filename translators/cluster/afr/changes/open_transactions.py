@@ -54,7 +54,10 @@ class OpenTransactions:
         self._kept_free: Counter[Gfid] = Counter()
         """Objects that other tasks of this client want to lock, with the number of such tasks."""
         self._unsaved: dict[Gfid, OSError] = {}
-        """By file, the not yet reported error of an fsync that failed after the writes were acknowledged."""
+        """By file, the not yet reported error of an fsync that failed after the writes were acknowledged.
+
+        Entries are never evicted, because the next flush or fsync of that file would then report success.
+        """
         self._sweeping = False
         self._keeps_none = False
 
@@ -380,8 +383,6 @@ class OpenTransactions:
         del self._by_gfid[gfid]
         if transaction.unsaved is not None:
             self._unsaved[gfid] = transaction.unsaved
-            if len(self._unsaved) > OPEN_MAX:
-                del self._unsaved[next(iter(self._unsaved))]
         transaction.closing = True
         transaction.opened.resolve(None)
         transaction.over.resolve(None)

@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.cluster.bench import Switch, afr_of, clients, locks_left, mirror, opened
 from volgraph.graph import Translator, fail
+from volgraph.translators.cluster.afr.changes import open_transactions
 
 pytestmark = pytest.mark.anyio
 
@@ -190,3 +191,20 @@ async def test_less_than_a_quorum_blames_a_copy_that_says_it_cannot_keep_what_wa
         dirty = {"trusted.afr.dirty": (1, 0, 0)}
         incomplete = {"trusted.afr.mirror.volgraph-incomplete": (1, 0, 0)}
         assert bench.marks() == [dirty | incomplete, *[dirty | {"trusted.afr.b0": (1, 0, 0)}] * 2]
+
+
+async def test_deferred_fsync_errors_are_kept_for_any_number_of_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(open_transactions, "OPEN_MAX", 2)
+    async with mirror(post_op_delay=FOR_EVER) as bench:
+        for name in "abc":
+            await bench.write(name, b"0123456789")
+        fds = [await bench.open(name) for name in "abc"]
+        for switch in bench.switches:
+            switch.refuse = lambda name, args: fail(errno.EIO) if name == "fsync" else None
+        for fd in fds:
+            await bench.top.writev(bench.call, fd, b"lost", 0)
+        await afr_of(bench).transactions.close_all()
+
+        for fd in fds:
+            with pytest.raises(OSError, match="Input/output error"):
+                await bench.top.flush(bench.call, fd)
