@@ -17,6 +17,6 @@ def is_stopped(pid: int) -> bool:
     """Return whether a process is stopped by a signal or a debugger. `pid` is 0 if unknown."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as stat:
-            return stat.read().rpartition(b") ")[2][:1] in b"Tt"
+            return stat.read().rpartition(b") ")[2][:1] in (b"T", b"t")
     except OSError:
         return False

@@ -7,12 +7,14 @@ import socket
 import struct
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 import volgraph
 from tests.support.attaching.scene import SPEC, Program, mirror, program
 from volgraph import HealItem, HealReport
+from volgraph.attaching import owners_process
 from volgraph.attaching.report_json import report_as_json, report_from_json
 from volgraph.graph import Gfid
 from volgraph.translators.cluster.afr.healing.report import Conflict, NameChange, Version
@@ -97,3 +99,9 @@ def test_an_answer_that_makes_no_sense_is_an_error(told: object) -> None:
     with pytest.raises(OSError, match="the answer of the program") as caught:
         report_from_json(told)
     assert caught.value.errno == errno.EPROTO
+
+
+@pytest.mark.parametrize(("line", "stopped"), [(b"", False), (b"7 (a) T) S 1", False), (b"7 (a) T 1", True)])
+def test_an_owner_counts_as_stopped_only_if_proc_reports_that_state(line: bytes, stopped: bool) -> None:
+    with mock.patch.object(owners_process, "open", mock.mock_open(read_data=line), create=True):
+        assert owners_process.is_stopped(7) is stopped
