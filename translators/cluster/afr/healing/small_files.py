@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -336,8 +337,11 @@ class Batch:
         files = await self._synced(self.files, lambda file: file.need.sinks)
         if self.afr.copies.generation != self._began:
             return []  # membership changed: a child may have lost power, and with it the writes before the sync
-        files = await self._each(files, self._take_back)
+        # A new copy that is still blamed must keep its created-by-heal flag, or its data would count as an out-of-band
+        # edit. So that flag is cleared last.
+        files = await self._each(files, partial(self._take_back, on_new=False))
         await self._each(list(filter(self._has_missed_more_since_made, files)), self._say_it_is_ours)
+        files = await self._each(files, partial(self._take_back, on_new=True))
         for file in files:
             self.afr.copies.ask_again(file.healing.gfid)
         healed = [file.healing for file in await self._synced(files, _that_blamed)]
@@ -362,17 +366,18 @@ class Batch:
 
         return await self._each(files, ask, NEVER_SYNCED) if self.afr.ensure_durability else files
 
-    def _take_back(self, file: SmallFile, to: Answers[Any]) -> None:
+    def _take_back(self, file: SmallFile, to: Answers[Any], on_new: bool) -> None:
         """Subtract the counters that were read, which concern only the sinks that are now healed.
 
-        The same xattrop records the file's arbiters on a new copy.
+        `on_new` selects the copies that a heal created with their contents, or else all others. The same xattrop
+        records the file's arbiters on a sink.
         """
         keys = self.afr.copies.keys
         for child, copy in sorted(file.healing.copies.items()):
             marks = {**copy.record.marks(keys), keys.incomplete: copy.record.incomplete}
             values = {key: taken_back(counters) for key, counters in marks.items() if any(counters)}
             values |= keys.standing_in(file.need.unsaid.get(child, ()))
-            if values:
+            if values and copy.record.was_made_whole == on_new:
                 to.wind(self._nodes([child]), Translator.xattrop, self.call, file.healing.loc, ADD, values)
 
     # --- locks -------------------------------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ import volgraph
 from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, healed, kill_heal_at, mirror
 from volgraph.graph import ROOT_GFID, Loc, NewAttributes, fail
 from volgraph.graph.whole_files import CONTENTS_KEY
-from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.afr import Afr, on_record
 from volgraph.translators.cluster.afr.healing import unbroken
 from volgraph.translators.storage.posix import Posix
 
@@ -161,3 +161,20 @@ async def test_all_kinds_of_small_files_are_alike_on_real_disks(tmp_path: Path) 
         return seen
 
     assert found("a") == found("b")
+
+
+async def test_a_new_copy_whose_blame_was_not_cleared_is_not_saved_as_a_conflict_copy(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The source refuses every xattrop after the sync, which leaves what a healer killed at that point could."""
+    monkeypatch.setattr(on_record, "stamp_rules_out_edit", lambda *facts: False)  # as on bricks without stamps
+    async with mirror() as bench:
+        await without_last(bench)
+        source, sink = bench.switches
+        source.refuse = lambda fop, args: fail(errno.EIO) if "xattrop" in fop and "fsync" in sink.seen else None
+        assert not (await afr_of(bench).heal()).clean
+        source.refuse = lambda fop, args: None
+        with bench.without(1):
+            await bench.write("f0", b"other bytes")
+        await healed(bench)
+        assert await bench.names() == NAMES
