@@ -1,19 +1,100 @@
-"""Run a `volgraph` command in the test's own process."""
+"""Run `volgraph` commands. Run them in the test's own process, unless the process is the subject: a start costs more
+than most commands."""
 
+import io
+import os
+import subprocess
+import sys
 from collections.abc import Callable
+from contextlib import chdir, redirect_stderr, redirect_stdout
+from pathlib import Path
+from unittest import mock
 
 import pytest
 
+from tests.support.paths import ROOT
+from tests.support.waiting import HANG_SECONDS
 from volgraph.command import main
 
 Run = Callable[..., tuple[int, str]]
+Runner = Callable[..., tuple[int, str, str]]
+
+VOLGRAPH = [sys.executable, "-m", "volgraph"]
 
 
 @pytest.fixture
 def run(capsys: pytest.CaptureFixture[str]) -> Run:
+    """A function that runs a command, and returns its exit status and its stdout followed by its stderr."""
+
     def status_and_words(*words: str) -> tuple[int, str]:
         capsys.readouterr()
         status = main(list(words))
         return status, "".join(capsys.readouterr())
 
     return status_and_words
+
+
+def runner(capture: pytest.CaptureFixture[str], *options: str) -> Runner:
+    """Return a function that runs a command with `options`, and returns its exit status, stdout and stderr."""
+
+    def call(*words: str) -> tuple[int, str, str]:
+        return main([*words[:1], *options, *words[1:]]), *capture.readouterr()
+
+    return call
+
+
+def command(*words: str, cwd: Path | str = ".") -> subprocess.CompletedProcess[str]:
+    """Like `command_process`, but in this process."""
+    streams = [io.TextIOWrapper(io.BytesIO(), "utf-8") for _ in range(2)]
+    with chdir(cwd), redirect_stdout(streams[0]), redirect_stderr(streams[1]):  # noqa: SIM117
+        with mock.patch.dict(os.environ, COLUMNS="200"):
+            status = main(words)
+    for stream in streams:
+        stream.seek(0)
+    return subprocess.CompletedProcess(words, status, *(stream.read() for stream in streams))
+
+
+def command_process(*words: str, cwd: Path | str = ".", **environment: str) -> subprocess.CompletedProcess[str]:
+    """Run a command in a new process."""
+    environment = {**os.environ, "COLUMNS": "200", **environment}
+    line = [*VOLGRAPH, *words]
+    return subprocess.run(line, cwd=cwd, env=environment, capture_output=True, text=True, timeout=HANG_SECONDS)
+
+
+_INTERRUPTED = """
+import os, pathlib, signal, sys
+from volgraph.command import main
+from volgraph.translators import DelayGen
+
+delay = DelayGen._late
+
+def interrupt_once(*args, **kwargs):
+    if {condition}:
+        DelayGen._late = delay
+        os.kill(os.getpid(), signal.SIGINT)
+    return delay(*args, **kwargs)
+
+DelayGen._late = interrupt_once
+sys.exit(main())
+"""
+
+
+def interrupted_command(*words: str, when: str, cwd: Path) -> subprocess.CompletedProcess[str]:
+    """Run a command in a new process, and send it SIGINT at a fop that a `debug/delay-gen` delays.
+
+    It is the first fop at which the Python expression `when` is true.
+    """
+    line = [sys.executable, "-c", _INTERRUPTED.format(condition=when), *words]
+    return subprocess.run(line, cwd=cwd, capture_output=True, text=True, timeout=HANG_SECONDS)
+
+
+def shell_environment() -> dict[str, str]:
+    """Return an environment in which `python`, `pytest` and `volgraph` are those of this test run."""
+    return {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
+
+
+def shell(script: str, folder: Path) -> str:
+    """Run a shell script that must succeed, and return its stdout."""
+    done = subprocess.run(["bash", "-ec", script], cwd=folder, env=shell_environment(), capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout

@@ -2,13 +2,22 @@
 
 import re
 
+from tests.support.paths import ROOT
 
-def shown(page, told):
-    """Is all that the page shows in what was told, in this order? `...` stands for any lines."""
-    parts = [re.escape(part.strip("\n")) for part in re.split(r"^\.\.\.$", page, flags=re.MULTILINE)]
-    return re.search(".*".join(parts), told, re.DOTALL)
+FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+
+
+def code_blocks(page):
+    """Return the language and the text of each code block. `page` is relative to the checkout."""
+    return FENCE.findall((ROOT / page).read_text())
+
+
+def shown(excerpt, output):
+    """Return whether `output` contains `excerpt`, in which a line `...` stands for any lines."""
+    parts = [re.escape(part.strip("\n")) for part in re.split(r"^\.\.\.$", excerpt, flags=re.MULTILINE)]
+    return re.search(".*".join(parts), output, re.DOTALL)
 
 
 def of_any_number(text):
-    """The page need not change with each new contract."""
+    """Remove the number of contracts, so that a page need not change with each new one."""
     return re.sub(r"\d+ contracts", "contracts", text)

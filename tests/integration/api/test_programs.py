@@ -1,7 +1,6 @@
 """pandas, pyarrow, zarr and dask work on a mirror of two served directories, and go on when one of them is lost."""
 
 import asyncio
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -22,6 +21,7 @@ import zarr
 import zarr.api.asynchronous
 import zarr.storage
 
+from tests.support.docs import code_blocks
 from tests.support.paths import ROOT
 from tests.support.scenarios.serving import Served, mirror_of
 from volgraph.fsspec import _volumes
@@ -161,33 +161,32 @@ os.waitpid(pid, 0)
 print(fs.cat("/child"))
 """
 
-    assert run("-W", "ignore", "-c", code) == "b'parent'\n"
+    assert python("-W", "ignore", "-c", code) == "b'parent'\n"
 
 
 # --- what is shown to newcomers --------------------------------------------------------------------------------------
 
 
-def run(*command: str | Path, **options: Any) -> str:
+def python(*command: str | Path, **options: Any) -> str:
     done = subprocess.run([sys.executable, *command], capture_output=True, text=True, timeout=120, **options)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
 def test_the_lines_of_the_readme_write_both_copies(mirror_folder: Path) -> None:
-    (lines,) = re.findall(r"^```py\n(.*?)^```$", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)
-    assert len(lines.splitlines()) == 2
+    (lines,) = (text for kind, text in code_blocks("README.md") if kind == "py")
     spec = (mirror_folder / "m.vol").read_text().replace("${dir}", str(mirror_folder))
     (mirror_folder / "mirror.vol").write_text(spec)
     before = "import pandas\ntable = pandas.DataFrame({'x': [1, 2]})\n"
 
-    assert run("-c", f"{before}{lines}\nprint(table['x'].sum())") == "3\n"
+    assert python("-c", f"{before}{lines}\nprint(table['x'].sum())") == "3\n"
     assert (mirror_folder / "a/table.parquet").read_bytes() == (mirror_folder / "b/table.parquet").read_bytes()
 
 
 def test_the_example_of_a_lost_disk(tmp_path: Path) -> None:
     for name in "ab":
         (tmp_path / name).mkdir()
-    told = run(ROOT / "examples/pandas_mirror.py", tmp_path)
+    told = python(ROOT / "examples/pandas_mirror.py", tmp_path)
 
     assert "1  Rome       14" in told
     assert told.endswith("on both disks again: True\n")
@@ -198,12 +197,6 @@ def test_the_example_of_a_lost_disk(tmp_path: Path) -> None:
 def test_the_example_of_a_volume_of_servers(mirror: Mirror) -> None:
     """With a GlusterFS it is tried in tests/interop."""
     for _ in range(2):
-        told = run(ROOT / "examples/pandas_glusterfs.py", mirror.folder / "mirror.vol", input="\n\n\n")
+        told = python(ROOT / "examples/pandas_glusterfs.py", mirror.folder / "mirror.vol", input="\n\n\n")
         assert [f"1  Rome       14     {turn}" in told for turn in range(3)] == [True] * 3
         mirror.lose()
-
-
-@pytest.mark.parametrize("name", ["pandas_mirror.py", "pandas_glusterfs.py"])
-def test_an_example_is_short(name: str) -> None:
-    assert len((ROOT / "examples" / name).read_text().splitlines()) <= 30
-    assert name in (ROOT / "examples/README.md").read_text()

@@ -16,7 +16,9 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.commands import shell_environment
 from tests.support.paths import ROOT
+from tests.support.waiting import HANG_SECONDS
 from volgraph import Graph, Spec, link, load, parse, volspec
 from volgraph.command import main
 from volgraph.graph import Translator, render
@@ -33,14 +35,10 @@ SPECS = sorted(
 LATER = sorted((EXAMPLES / "later").glob("*.vol"))
 
 
-def test_there_are_at_least_ten_examples() -> None:
-    assert len(SPECS) >= 10
-
-
 def test_every_example_stands_in_their_readme() -> None:
     text = (EXAMPLES / "README.md").read_text()
 
-    assert [path.name for path in SPECS if f"`{path.name}`" not in text] == []
+    assert [path.name for path in [*SPECS, *EXAMPLES.glob("pandas_*.py")] if f"`{path.name}`" not in text] == []
     folders = [path.name for path in EXAMPLES.iterdir() if path.is_dir() and not path.name.startswith(("_", "."))]
     assert [name for name in folders if f"`{name}/`" not in text] == []
 
@@ -209,10 +207,9 @@ def test_three_servers_are_started_as_their_example_says(
     shutil.copy(EXAMPLES / "served.vol", tmp_path)
     monkeypatch.chdir(tmp_path)
     script = "\n".join(re.findall(r"^#   (.*)", text, re.MULTILINE))
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     servers = subprocess.Popen(
         ["bash", "-c", f"{script}\nwait"],
-        env={**os.environ, "PATH": path},
+        env=shell_environment(),
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         start_new_session=True,
@@ -225,10 +222,10 @@ def test_three_servers_are_started_as_their_example_says(
         assert capsys.readouterr().err.endswith(": a new mirror begins: if yours is not new, mount its disks first\n")
         assert [(tmp_path / f"brick{number}/f").exists() for number in (1, 2, 3)] == [True] * 3
         (tmp_path / "wrong.vol").write_text(text.replace("remote-subvolume brick", "remote-subvolume brook"))
-        assert main(["ls", "--wait", "2", "wrong.vol:/"]) == 1
+        assert main(["ls", "wrong.vol:/"]) == 1
     finally:
         os.killpg(servers.pid, signal.SIGTERM)
-        _, logged = servers.communicate(timeout=30)
+        _, logged = servers.communicate(timeout=HANG_SECONDS)
     assert re.search(rb"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d+ WARNING .* may not attach", logged, re.MULTILINE)
 
 

@@ -44,24 +44,28 @@ AWAY = f"mv b away\n{NEW}"
 
 @attrs.frozen
 class Happened:
-    """What a section is about, as a person or a disk does it; and whether the copies are equal in the end."""
+    """The event of a section as shell lines, whether the replicas end up equal, and the commands that exit with 1."""
 
     before: str
     equal: bool = True
+    failing: tuple[str, ...] = ()
 
 
 HAPPENED = {
-    "What is wrong": Happened(AWAY, equal=False),
+    "What is wrong": Happened(AWAY, equal=False, failing=("volgraph heal --info photos.vol",)),
     "A disk is back": Happened(f"{AWAY}\nmv away b"),
     "Take a disk out": Happened("true"),
     "A file was deleted by mistake": Happened("mv b away\nvolgraph rm photos.vol:/trip/beach.jpg\nmv away b"),
     "A disk is full": Happened("echo new > new.jpg\nvolgraph cp new.jpg full.vol:/"),
-    "The disks were not mounted": Happened(f"mv a disk; mv b away; mkdir a b\n{NEW}\nrm -r a; mv disk a"),
+    "The disks were not mounted": Happened(
+        f"mv a disk; mv b away; mkdir a b\n{NEW}\nrm -r a; mv disk a", failing=("volgraph status photos.vol",)
+    ),
     "A disk was replaced": Happened("rm -r b; mkdir b"),
     "A disk is dead": Happened(AWAY, equal=False),
     "A disk died before its successor was full": Happened(
         f"rm -r b; mkdir b; PYTHONPATH={ROOT} {sys.executable} -m {KILLED_HEALER} a b auto 3 || true\nmv a away",
         equal=False,
+        failing=("volgraph ls photos.vol", "volgraph heal --forget a photos.vol"),
     ),
     "One more disk": Happened("mkdir c"),
     "One disk less": Happened(NEW),
@@ -87,9 +91,14 @@ HAPPENED = {
     "A copy was left out of the spec": Happened("echo new > new.jpg\nvolgraph cp new.jpg alone.vol:/"),
     "ENOTCONN": Happened("mv b away", equal=False),
     "Only a part of a file": Happened(
-        "echo new > new.jpg\nvolgraph cp new.jpg full.vol:/trip/beach.jpg\nmv a away", equal=False
+        "echo new > new.jpg\nvolgraph cp new.jpg full.vol:/trip/beach.jpg\nmv a away",
+        equal=False,
+        failing=("volgraph cat photos.vol:/trip/beach.jpg", "volgraph heal --info left.vol"),
     ),
-    "EIO": Happened("echo at noon > b/trip/beach.jpg; echo b > b/trip/sunset.jpg\nvolgraph heal --verify photos.vol"),
+    "EIO": Happened(
+        "echo at noon > b/trip/beach.jpg; echo b > b/trip/sunset.jpg\nvolgraph heal --verify photos.vol",
+        failing=("volgraph heal --info photos.vol",),
+    ),
 }
 
 
@@ -134,13 +143,14 @@ def test_every_section_with_a_command_is_tried() -> None:
 
 @pytest.mark.parametrize("title", HAPPENED)
 def test_each_command_says_what_stands_behind_it(title: str, mirror: Path, type_in: Type) -> None:
-    for line in HAPPENED[title].before.splitlines():
+    happened = HAPPENED[title]
+    for line in happened.before.splitlines():
         status, said = type_in(line)
-        assert status == 0 or " in conflict" in said, said
+        assert status == (1 if re.search(r"\b[1-9]\d* in conflict", said) else 0), said
     for line in COMMANDS[title]:
         told = line.partition("#")[2].strip()
         status, said = type_in(line)
         assert told in said, line
-        assert status == 0 or told, said
+        assert status == (1 if line.partition("#")[0].strip() in happened.failing else 0), said
     copies = [contents(mirror / name) for name in "abc" if (mirror / name).is_dir()]
-    assert (len(copies) > 1 and all(copy == copies[0] for copy in copies)) == HAPPENED[title].equal
+    assert (len(copies) > 1 and all(copy == copies[0] for copy in copies)) == happened.equal

@@ -7,16 +7,13 @@ from types import ModuleType
 
 import pytest
 
-from tests.support.docs import of_any_number, shown
-from tests.support.paths import ROOT
+from tests.support.docs import code_blocks, of_any_number, shown
 from volgraph import Translator, testing
-
-DOCS = ROOT / "docs"
 
 
 def blocks_of(page, monkeypatch):
     """The first block is a module, the other ones use it; then what is printed."""
-    blocks = re.findall(r"^```(\w+)\n(.*?)^```$", (DOCS / page).read_text(), re.MULTILINE | re.DOTALL)
+    blocks = code_blocks(f"docs/{page}")
     module, *programs = (text for kind, text in blocks if kind == "python")
     (told,) = (text for kind, text in blocks if kind == "text")
     name = re.match(r"# (\w+)\.py\n", module)[1]

@@ -7,7 +7,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -16,6 +15,7 @@ import pytest
 
 from benchmarks import tiers
 from tests.support.cases import soak
+from tests.support.commands import shell_environment
 from tests.support.paths import ROOT
 
 PAGE = (ROOT / "docs/trees.md").read_text()
@@ -41,7 +41,7 @@ class Shell:
         self.directory = shutil.copytree(ROOT / "examples/tree", directory / "tree")
         self.jobs: list[subprocess.Popen[str]] = []
         self._prefix = free_port_prefix()
-        self._environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        self._environment = shell_environment()
         for path in self.directory.iterdir():
             path.write_text(path.read_text().replace("241", self._prefix))
 

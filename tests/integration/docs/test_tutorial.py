@@ -7,13 +7,13 @@ from types import ModuleType
 import pytest
 
 import volgraph.graph
-from tests.support.docs import of_any_number, shown
+from tests.support.docs import code_blocks, of_any_number, shown
 from tests.support.paths import ROOT
 from tests.support.whole_seconds import whole_seconds
 from volgraph import testing
 
 PAGE = ROOT / "docs/tutorial.md"
-BLOCKS = re.findall(r"^```(\w+)\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+BLOCKS = code_blocks(PAGE)
 PROGRAMS = [text for kind, text in BLOCKS if kind == "python"]
 FIRST, USE, LIKE, FORGETS, CHECK, FORGETS_AFTERWARDS, TRIES_AGAIN, SWEEP, HUNT, LAST, TESTS = PROGRAMS
 USED, LIKED, CHECKED, SWEPT, HUNTED = (text for kind, text in BLOCKS if kind == "text")

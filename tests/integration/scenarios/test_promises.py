@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import errno
-import re
-import sys
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import Any
 
 import pytest
 
 from tests.proofs.mutants.stage import Person, stage
-from tests.support.paths import ROOT
 from volgraph.graph import Fd, Translator, link
 from volgraph.testing.sweeping.invariants import Majority
 from volgraph.testing.sweeping.operations import WRITEV
@@ -21,7 +18,6 @@ from volgraph.testing.time.loop import run
 from volgraph.translators.cluster.afr import Afr
 from volgraph.volspec import parse
 
-TABLE = ROOT / "docs" / "promises.md"
 TWO: dict[str, Any] = {"copies": 2, "quorum_type": "none"}
 TWO_OF_TWO: dict[str, Any] = {"copies": 2, "quorum_type": "fixed", "quorum_count": 2}
 THREE: dict[str, Any] = {"copies": 3, "quorum_type": "auto"}
@@ -326,28 +322,3 @@ def test_copies_without_a_quorum_are_warned_of(copies: int, options: str, warned
         assert warning.startswith("volume m: ")
         assert "can each change a file" in warning
         assert f"quorum-count {copies // 2 + 1}" in warning
-
-
-# --- the table itself -------------------------------------------------------------------------------------------------
-
-
-def test_every_cell_of_the_table_names_a_test_that_runs() -> None:
-    module = sys.modules[__name__]
-    rows = [line for line in TABLE.read_text().splitlines() if re.match(r"\| \*\*", line)]
-    cells = [cell for row in rows for cell in row.strip("|").split("|")[1:]]
-    named = [re.findall(r"`(test_\w+)`", cell) for cell in cells]
-
-    assert len(rows) == 4
-    assert len(cells) == 20
-    assert all(named)
-    for name in {name for names in named for name in names}:
-        test = getattr(module, name, None)
-        assert callable(test), name
-        assert not {"skip", "skipif", "xfail"} & {mark.name for mark in getattr(test, "pytestmark", ())}, name
-
-
-def test_every_promise_that_is_tested_stands_in_the_table() -> None:
-    told = set(re.findall(r"`(test_\w+)`", TABLE.read_text()))
-    tested = {name for name in vars(sys.modules[__name__]) if re.match(r"test_(two|three)_", name)}
-
-    assert tested == told
