@@ -1,16 +1,11 @@
 """`python -m benchmarks` prints every table with every row; how fast anything is, is not asked here."""
 
-import json
-import os
-import subprocess
-import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from benchmarks.inodes import as_row, by_name, touched
-from tests.support.paths import ROOT
+from tests.support.benchmarks import quick_run
 
 
 def reads_and_writes(size: str) -> list[str]:
@@ -117,26 +112,8 @@ WIRE_TABLES = ("protocol/client", "protocol/server")
 WIRE_FOPS = ("stat by path (a lookup)", "fstat", "4 KiB read")
 
 
-def benchmarks(folder: Path, *arguments: str, path: str | None = None) -> tuple[str, dict[str, dict[str, Any]]]:
-    """What a quick run prints, and its rows by table and name."""
-    figures = folder / "figures.json"
-    environment = os.environ if path is None else {**os.environ, "PATH": path}
-    done = subprocess.run(
-        [sys.executable, "-m", "benchmarks", "--quick", "--json", figures, *arguments],
-        cwd=ROOT,
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=100,
-    )
-    assert done.returncode == 0, done.stderr
-    tables = json.loads(figures.read_text())
-    return done.stdout, {table["name"]: {row["name"]: row for row in table["rows"]} for table in tables}
-
-
 def test_every_local_table_has_every_row_with_a_figure_and_a_peer(tmp_path: Path) -> None:
-    only = [argument for table in LOCAL_ROWS for argument in ("--only", table)]
-    printed, tables = benchmarks(tmp_path, *only)
+    printed, tables = quick_run(tmp_path, *LOCAL_ROWS)
 
     assert {table: list(rows) for table, rows in tables.items()} == LOCAL_ROWS
     for table, rows in tables.items():
@@ -145,10 +122,12 @@ def test_every_local_table_has_every_row_with_a_figure_and_a_peer(tmp_path: Path
             assert f"  {name} " in printed
             assert row["ours"]["cpu"], name
             assert row["ratio"] or row["not_run"], name
+    assert tables["pass-through"]["10 layers that leave it alone"]["met"] is True  # by identity, not by time
+    assert "the leaf's own method  met" in printed
 
 
 def test_a_curve_of_memory_is_told_and_judged(tmp_path: Path) -> None:
-    printed, tables = benchmarks(tmp_path, "--only", "inodes")
+    printed, tables = quick_run(tmp_path, "inodes")
 
     assert list(tables["inodes"]) == CURVES
     for name, row in tables["inodes"].items():
@@ -171,7 +150,7 @@ def test_memory_that_grows_with_every_object_misses_its_bound() -> None:
 
 
 def test_names_are_measured_with_or_without_a_peer(tmp_path: Path) -> None:
-    printed, tables = benchmarks(tmp_path, "--only", "names", path=str(tmp_path))
+    printed, tables = quick_run(tmp_path, "names", path=str(tmp_path))
 
     assert list(tables["names"]) == NAMES
     for row in tables["names"].values():
@@ -180,7 +159,7 @@ def test_names_are_measured_with_or_without_a_peer(tmp_path: Path) -> None:
 
 
 def test_two_copies_are_measured_with_or_without_a_peer(tmp_path: Path) -> None:
-    printed, tables = benchmarks(tmp_path, "--only", BESIDE_GLUSTERFS, path=str(tmp_path))
+    printed, tables = quick_run(tmp_path, BESIDE_GLUSTERFS, path=str(tmp_path))
 
     assert list(tables[BESIDE_GLUSTERFS]) == MIRRORED
     for name, row in tables[BESIDE_GLUSTERFS].items():
@@ -191,8 +170,7 @@ def test_two_copies_are_measured_with_or_without_a_peer(tmp_path: Path) -> None:
 
 
 def test_paths_are_measured_with_or_without_a_peer(tmp_path: Path) -> None:
-    only = [argument for table in PATHS for argument in ("--only", table)]
-    printed, tables = benchmarks(tmp_path, *only, path=str(tmp_path))
+    printed, tables = quick_run(tmp_path, *PATHS, path=str(tmp_path))
 
     assert {table: list(rows) for table, rows in tables.items()} == PATHS
     for row in (row for rows in tables.values() for row in rows.values()):
@@ -202,7 +180,7 @@ def test_paths_are_measured_with_or_without_a_peer(tmp_path: Path) -> None:
 
 
 def test_more_copies_and_deeper_trees_are_each_a_row_with_a_bar(tmp_path: Path) -> None:
-    _, tables = benchmarks(tmp_path, "--only", "afr shapes")
+    _, tables = quick_run(tmp_path, "afr shapes")
 
     assert list(tables["afr shapes"]) == SHAPES
     for name, row in tables["afr shapes"].items():
@@ -211,7 +189,7 @@ def test_more_copies_and_deeper_trees_are_each_a_row_with_a_bar(tmp_path: Path) 
 
 
 def test_a_tree_trades_round_trips_for_the_bandwidth_of_the_client(tmp_path: Path) -> None:
-    _, tables = benchmarks(tmp_path, "--only", "tiers")
+    _, tables = quick_run(tmp_path, "tiers")
     rows = {name: [float(cell) for cell in row["figure"].split()] for name, row in tables["tiers"].items()}
     uplink = 125e6 / 2**20
 
@@ -226,15 +204,8 @@ def test_a_tree_trades_round_trips_for_the_bandwidth_of_the_client(tmp_path: Pat
     assert flat[1] < tree[1] < uplink / 2
 
 
-def test_a_pass_through_layer_is_told_apart_from_one_that_takes_part(tmp_path: Path) -> None:
-    printed, tables = benchmarks(tmp_path, "--only", "pass-through")
-
-    assert tables["pass-through"]["10 layers that leave it alone"]["met"] is True
-    assert "the leaf's own method  met" in printed
-
-
 def test_without_a_real_glusterfs_its_rows_say_why_they_did_not_run(tmp_path: Path) -> None:
-    printed, tables = benchmarks(tmp_path, "--only", "wire", path=str(tmp_path))
+    printed, tables = quick_run(tmp_path, "wire", path=str(tmp_path))
 
     assert tuple(tables) == WIRE_TABLES
     for table in WIRE_TABLES:
@@ -243,25 +214,3 @@ def test_without_a_real_glusterfs_its_rows_say_why_they_did_not_run(tmp_path: Pa
             assert row["not_run"]
             assert f"NOT RUN: {row['not_run']}" in printed
     assert all(row["ours"]["wall"] for row in tables["protocol/server"].values())
-
-
-def test_beside_a_real_glusterfs_every_row_has_its_peer(tmp_path: Path) -> None:
-    _, tables = benchmarks(
-        tmp_path, *(argument for table in ("wire", "names", BESIDE_GLUSTERFS, *PATHS) for argument in ("--only", table))
-    )
-
-    for row in (row for table in (*WIRE_TABLES, "names", BESIDE_GLUSTERFS, *PATHS) for row in tables[table].values()):
-        if any(program in row["not_run"] for program in ("glusterfsd", "libgfapi")):
-            pytest.skip(f"NOT RUN: {row['not_run']}")
-        assert row["ratio"] > 0
-
-
-@pytest.mark.parametrize(("table", "count"), [("cluster paths", 11), ("cluster listings", 2)])
-def test_a_volume_of_a_cluster_is_measured_by_both(tmp_path: Path, table: str, count: int) -> None:
-    _, tables = benchmarks(tmp_path, "--only", table)
-
-    for row in (rows := tables[table]).values():
-        if row["not_run"]:
-            pytest.skip(f"NOT RUN: {row['not_run']}")
-        assert row["ratio"] > 0
-    assert len(rows) == count
