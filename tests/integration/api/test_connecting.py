@@ -17,6 +17,8 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.mirrors import disk_mirror
+from tests.support.waiting import HANG_SECONDS
 from volgraph import SpecError
 from volgraph.keeper import _keepers
 from volgraph.translators import Afr, Client, Memory, Posix
@@ -26,10 +28,10 @@ pytestmark = pytest.mark.anyio
 ONE = "volume m\n  type storage/memory\nend-volume\n"
 
 
-def mirror(folder: Path) -> Afr:
+def mirror_below(folder: Path) -> Afr:
     for name in "ab":
         (folder / name).mkdir(exist_ok=True)
-    return Afr("mirror", [Posix(name, directory=str(folder / name)) for name in "ab"])
+    return disk_mirror(folder / "a", folder / "b")
 
 
 def threads() -> list[str]:
@@ -39,7 +41,7 @@ def threads() -> list[str]:
 @pytest.mark.both_loops
 async def test_another_event_loop_is_told_which_volume_it_may_use(tmp_path: Path) -> None:
     """It would wait for ever for an answer that wakes a task of the first loop."""
-    vol = await volgraph.connect(mirror(tmp_path))
+    vol = await volgraph.connect(mirror_below(tmp_path))
     await vol.write_bytes("/f", b"text")
     file = await vol.open("/f")
     for call in (lambda: vol.write_bytes("/f", b"more"), lambda: vol.read_bytes("/f"), file.read):
@@ -56,7 +58,7 @@ async def test_a_volume_is_opened_by_one_task_and_closed_by_another(tmp_path: Pa
     opened: list[volgraph.Volume] = []
 
     async def start() -> None:
-        opened.append(await volgraph.connect(mirror(tmp_path)))
+        opened.append(await volgraph.connect(mirror_below(tmp_path)))
 
     async def end() -> None:
         await opened[0].aclose()
@@ -74,14 +76,14 @@ async def test_a_volume_is_opened_by_one_task_and_closed_by_another(tmp_path: Pa
     with pytest.raises(OSError, match="the volume is closed: open it again") as caught:
         await opened[0].read_bytes("/f")
     assert (caught.value.errno, caught.value.filename) == (errno.ENOTCONN, "/f")
-    async with volgraph.open(mirror(tmp_path)) as vol:  # the disks are free
+    async with volgraph.open(mirror_below(tmp_path)) as vol:  # the disks are free
         assert await vol.read_bytes("/f") == b"text"
 
 
 async def test_a_cell_that_runs_twice_works_on_the_disks_that_are_open(tmp_path: Path, anyio_backend: str) -> None:
     vol = None
     for number in range(3):
-        vol = await volgraph.connect(mirror(tmp_path))
+        vol = await volgraph.connect(mirror_below(tmp_path))
         await vol.write_bytes(f"/{number}", b"")
     assert vol is not None
     assert len(_keepers) == 1
@@ -111,7 +113,7 @@ async def test_a_cell_of_a_notebook_runs_in_its_loop_as_often_as_one_likes(tmp_p
 
 
 async def test_shared_disks_are_closed_with_the_last_volume(tmp_path: Path, anyio_backend: str) -> None:
-    top = mirror(tmp_path)
+    top = mirror_below(tmp_path)
     one, two = await volgraph.connect(top), await volgraph.connect(top)
     file = await two.open("/f", "w")
     await one.aclose()
@@ -125,13 +127,13 @@ async def test_shared_disks_are_closed_with_the_last_volume(tmp_path: Path, anyi
 
 
 async def test_a_file_keeps_its_disks_open(tmp_path: Path, anyio_backend: str) -> None:
-    file = await (await volgraph.connect(mirror(tmp_path))).open("/f", "w")
-    other = await volgraph.connect(mirror(tmp_path))
+    file = await (await volgraph.connect(mirror_below(tmp_path))).open("/f", "w")
+    other = await volgraph.connect(mirror_below(tmp_path))
     await other.aclose()
     await file.write(b"text")
     await file.close()
     del file
-    await (await volgraph.connect(mirror(tmp_path))).aclose()
+    await (await volgraph.connect(mirror_below(tmp_path))).aclose()
 
     assert not _keepers
 
@@ -139,7 +141,7 @@ async def test_a_file_keeps_its_disks_open(tmp_path: Path, anyio_backend: str) -
 @pytest.mark.both_loops
 async def test_many_tasks_connect_at_once(tmp_path: Path, anyio_backend: str) -> None:
     async def use(number: int) -> None:
-        vol = await volgraph.connect(mirror(tmp_path))
+        vol = await volgraph.connect(mirror_below(tmp_path))
         await vol.write_bytes(f"/{number}", b"")
         await vol.aclose()
 
@@ -178,9 +180,11 @@ async def test_what_cannot_be_opened_is_an_error_and_leaves_nothing(tmp_path: Pa
 async def test_a_connect_that_is_cancelled_leaves_nothing(anyio_backend: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent, anyio.move_on_after(0.05) as scope:
         port = silent.getsockname()[1]
-        await volgraph.connect(Client("far", remote_host="127.0.0.1", remote_port=port, remote_subvolume="x"), wait=60)
+        await volgraph.connect(
+            Client("far", remote_host="127.0.0.1", remote_port=port, remote_subvolume="x"), wait=3600
+        )
     assert scope.cancelled_caught
-    with anyio.fail_after(10):
+    with anyio.fail_after(HANG_SECONDS):
         for keeper in list(_keepers):
             await keeper._end_awaited()
 
@@ -188,7 +192,7 @@ async def test_a_connect_that_is_cancelled_leaves_nothing(anyio_backend: str) ->
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 def test_the_end_of_the_loop_closes_what_is_open(tmp_path: Path, backend: str) -> None:
     async def main() -> None:
-        vol = await volgraph.connect(mirror(tmp_path))
+        vol = await volgraph.connect(mirror_below(tmp_path))
         await vol.write_bytes("/f", b"text")
 
     anyio.run(main, backend=backend)
@@ -202,13 +206,13 @@ def test_the_end_of_the_loop_closes_what_is_open(tmp_path: Path, backend: str) -
 
 def test_connect_sync_works_in_a_running_loop_and_shares_its_disks(tmp_path: Path) -> None:
     async def cell() -> bytes:
-        vol = volgraph.connect_sync(mirror(tmp_path))
+        vol = volgraph.connect_sync(mirror_below(tmp_path))
         vol.write_bytes("/f", b"text")
-        with volgraph.open_sync(mirror(tmp_path)) as same:
+        with volgraph.open_sync(mirror_below(tmp_path)) as same:
             return same.read_bytes("/f")
 
     assert asyncio.run(cell()) == asyncio.run(cell()) == b"text"
-    volgraph.connect_sync(mirror(tmp_path)).close()
+    volgraph.connect_sync(mirror_below(tmp_path)).close()
     assert not _keepers
     assert not threads()
 
@@ -243,8 +247,8 @@ def test_a_spec_below_the_home_directory(tmp_path: Path, monkeypatch: pytest.Mon
 
 def test_another_spec_for_the_same_disks_is_told_what_differs(tmp_path: Path) -> None:
     """As when a cell of a notebook is run again after the spec was edited."""
-    vol = volgraph.connect_sync(mirror(tmp_path))
-    edited = mirror(tmp_path)
+    vol = volgraph.connect_sync(mirror_below(tmp_path))
+    edited = mirror_below(tmp_path)
     edited.read_subvolume = "b"
     for other, difference in (
         (edited, "mirror has read-subvolume its default there, b here"),
@@ -270,19 +274,19 @@ def test_a_closed_volume_can_be_closed_again_and_says_what_to_do() -> None:
 @pytest.mark.both_loops
 @pytest.mark.anyio
 async def test_a_program_connects_while_the_last_volume_on_the_same_disks_closes(tmp_path: Path) -> None:
-    first = await volgraph.connect(mirror(tmp_path))
+    first = await volgraph.connect(mirror_below(tmp_path))
     await first.write_bytes("/f", b"x")
     async with anyio.create_task_group() as group:
         group.start_soon(first.aclose)
         await anyio.lowlevel.checkpoint()
-        second = await volgraph.connect(mirror(tmp_path))
+        second = await volgraph.connect(mirror_below(tmp_path))
     assert await second.read_bytes("/f") == b"x"
     await second.aclose()
 
 
 def test_threads_connect_at_once(tmp_path: Path) -> None:
     def use(number: int) -> None:
-        with volgraph.open_sync(mirror(tmp_path)) as vol:
+        with volgraph.open_sync(mirror_below(tmp_path)) as vol:
             vol.write_bytes(f"/{number}", b"")
 
     users = [threading.Thread(target=use, args=(number,)) for number in range(8)]
@@ -291,19 +295,20 @@ def test_threads_connect_at_once(tmp_path: Path) -> None:
     for user in users:
         user.join()
 
-    with volgraph.open_sync(mirror(tmp_path)) as vol:
+    with volgraph.open_sync(mirror_below(tmp_path)) as vol:
         assert len(vol.listdir("/")) == 8
     assert not threads()
 
 
 def run(code: str, folder: Path) -> str:
-    done = subprocess.run([sys.executable, "-c", code], cwd=folder, capture_output=True, text=True, timeout=60)
+    quiet = "-Wignore:This process:DeprecationWarning"  # Python 3.12 warns of any fork beside threads
+    done = subprocess.run([sys.executable, quiet, "-c", code], cwd=folder, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
     return done.stdout + done.stderr
 
 
 def test_what_is_open_when_the_process_ends_is_written_and_closed(tmp_path: Path) -> None:
-    mirror(tmp_path)
+    mirror_below(tmp_path)
     code = """
 import volgraph, os
 from volgraph.translators import Posix
@@ -336,7 +341,7 @@ def told(use):
 
 def test_a_forked_process_is_told_and_harms_nothing(tmp_path: Path) -> None:
     """It leaves the `with` of its parent, and comes to its own end. What it opens itself is its parent's volume."""
-    mirror(tmp_path)
+    mirror_below(tmp_path)
     code = """
 with volgraph.open_sync(brick()) as vol, vol.open("/f", "w+") as file:
     file.write(b"text")

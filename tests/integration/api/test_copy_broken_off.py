@@ -2,18 +2,17 @@
 
 import errno
 import os
-import signal
-import subprocess
-import sys
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import anyio
 import pytest
 from fsspec import Callback
 
 import volgraph
+from tests.support.commands import interrupted_command
 from volgraph import Translator, Volume
 from volgraph.command import main
 from volgraph.fsspec import VolumeFileSystem
@@ -32,7 +31,7 @@ end-volume
 volume slow
   type debug/delay-gen
   option delay-percentage 100
-  option delay-duration 100000
+  option delay-duration 20000
   option enable writev
   subvolumes p
 end-volume
@@ -231,16 +230,25 @@ async def test_an_interrupted_copy_leaves_what_stood_there_and_tells_it(scratch:
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("there", ["nothing", "a file"])
-async def test_a_copy_that_is_interrupted_while_it_makes_its_file(tmp_path: Path, there: str) -> None:
+async def test_a_copy_that_is_interrupted_while_it_makes_its_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, there: str
+) -> None:
     """The request is under way to the copies, and cannot be called back."""
     (tmp_path / "photo").write_bytes(b"photo")
     brick = Memory("m")
-    slow = DelayGen("slow", [brick], delay_percentage=100, delay_duration=100_000, enable="create,open,ftruncate")
+    slow = DelayGen("slow", [brick], delay_percentage=100, delay_duration=10_000, enable="create,open,ftruncate")
     told: list[OSError] = []
     async with volgraph.open(Afr("mirror", [slow, Memory("n")])) as volume:
         if there == "a file":
             await volume.write_bytes("/photo", b"older photo")
-        with anyio.move_on_after(0.05) as scope:
+        with anyio.CancelScope() as scope:
+            delay = DelayGen._late
+
+            def cancel_and_delay(*args: Any, **kwargs: Any) -> Any:
+                scope.cancel()
+                return delay(*args, **kwargs)
+
+            monkeypatch.setattr(DelayGen, "_late", cancel_and_delay)
             await volume.copy_in(tmp_path / "photo", "/photo", on_error=told.append)
         assert scope.cancelled_caught
         assert await volume.listdir("/") == ([] if there == "nothing" else ["photo"])
@@ -272,15 +280,11 @@ def test_cp_that_is_interrupted_leaves_the_file_that_stood_there(tmp_path: Path)
     (tmp_path / "brick").mkdir()
     (tmp_path / "brick/old").write_bytes(b"old")
     (tmp_path / "five").write_bytes(bytes(64 * MEBI))
-    command = [sys.executable, "-m", "volgraph", "cp", "--set", f"dir={tmp_path}/brick", "five", "slow.vol:/old"]
-    process = subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True)
-    while (tmp_path / "brick/old").stat().st_size < MEBI and process.poll() is None:
-        os.sched_yield()
-    process.send_signal(signal.SIGINT)
-    _, error = process.communicate(timeout=30)
+    words = ["cp", "--set", f"dir={tmp_path}/brick", "five", "slow.vol:/old"]
+    done = interrupted_command(*words, when=f"os.path.getsize('brick/old') >= {MEBI}", cwd=tmp_path)
 
-    assert process.returncode == 130
-    assert error == "volgraph: slow.vol:/old: Is left incomplete: the copy was interrupted\n"
+    assert done.returncode == 130
+    assert done.stderr == "volgraph: slow.vol:/old: Is left incomplete: the copy was interrupted\n"
     assert 0 < (tmp_path / "brick/old").stat().st_size < 64 * MEBI
 
 

@@ -22,16 +22,17 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.mirrors import memory_mirror
+from tests.support.waiting import HANG_SECONDS
 from volgraph import VolumeSync
 from volgraph.file_sync import BUFFER_BYTES, LINE_BYTES
-from volgraph.translators import Afr, Memory
 
 ROWS = [["name", "size"], ["ä", "1"], ["two\nlines", "2"]]
 
 
 @pytest.fixture
 def vol() -> Iterator[VolumeSync]:
-    with volgraph.open_sync(Afr("mirror", (Memory("a"), Memory("b")))) as volume:
+    with volgraph.open_sync(memory_mirror()) as volume:
         yield volume
 
 
@@ -266,7 +267,7 @@ def test_work_is_cancelled_by_an_interrupt_that_comes_when_it_is_handed_over(
 
     async def work() -> None:
         try:
-            await asyncio.sleep(10)
+            await asyncio.sleep(3600)
         finally:
             ended.set()
 
@@ -280,7 +281,7 @@ def test_work_is_cancelled_by_an_interrupt_that_comes_when_it_is_handed_over(
     with pytest.raises(KeyboardInterrupt):
         vol._wait(work)
 
-    assert ended.wait(5)
+    assert ended.wait(HANG_SECONDS)
 
 
 def test_a_forgotten_reader_is_given_back(vol: VolumeSync) -> None:

@@ -13,12 +13,12 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 import zipfile
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 import dask.bag
 import dask.dataframe
@@ -40,8 +40,10 @@ from upath import UPath
 import volgraph
 from tests.support.scenarios.serving import Served
 from tests.support.volumes import MIRROR
+from tests.support.waiting import until, wait_until
 from volgraph.fsspec import Info, VolumeFileSystem, _volumes
 from volgraph.fsspec_files import Held
+from volgraph.translators import DelayGen
 
 MEMORY = """
 volume a
@@ -1109,47 +1111,54 @@ end-volume
 volume slow
   type debug/delay-gen
   option delay-percentage 100
-  option delay-duration 20000
   option enable unlink,writev
   subvolumes brick
 end-volume
 """
 
 
-def interrupted(call: Callable[[], object]) -> None:
-    threading.Timer(0.2, lambda: os.kill(os.getpid(), signal.SIGINT)).start()
-    with pytest.raises(KeyboardInterrupt):
-        call()
+def interrupt_at_delayed_fop(fs: VolumeFileSystem, call: Callable[[], object]) -> None:
+    """Send SIGINT while `call` waits for a fop of the delay-gen. Return when all tasks of the call have ended."""
+    sent, raised = threading.Event(), threading.Event()
+
+    async def hold(node: DelayGen, fop: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if not sent.is_set():
+            sent.set()
+            os.kill(os.getpid(), signal.SIGINT)
+        await until(raised.is_set)
+        return await fop(*args, **kwargs)
+
+    fs.exists("/")  # opens the volume
+    tasks = asyncio.all_tasks(fs.loop)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(DelayGen, "_late", hold)
+        with pytest.raises(KeyboardInterrupt):
+            call()
+        raised.set()
+        wait_until(lambda: asyncio.all_tasks(fs.loop) <= tasks, "the end of the interrupted call")
 
 
 def test_an_interrupt_ends_the_work_and_not_only_the_wait(tmp_path: Path) -> None:
     fs = fsspec.filesystem("volgraph", spec=SLOW)
     fs.pipe({f"/d/{number}": b"" for number in range(200)})
-    interrupted(lambda: fs.rm("/d", recursive=True))
-    left = fs.find("/d")
-    time.sleep(0.2)
-    assert fs.find("/d") == left != []
+    interrupt_at_delayed_fop(fs, lambda: fs.rm("/d", recursive=True))
+    assert fs.find("/d") != []
 
-    with open(tmp_path / "large", "wb") as file:
-        file.truncate(200 << 20)
-    interrupted(lambda: fs.put(f"{tmp_path}/large", "/large"))
-    deadline = time.monotonic() + 30
-    while fs.exists("/large"):
-        assert time.monotonic() < deadline, "a copy that was interrupted stays"
-        time.sleep(0.01)
+    (tmp_path / "large").write_bytes(b"x" * (8 << 20))
+    interrupt_at_delayed_fop(fs, lambda: fs.put(f"{tmp_path}/large", "/large"))
+    assert not fs.exists("/large")
     fs.close()
 
 
 def test_an_interrupt_leaves_no_file_that_was_just_being_made() -> None:
-    fs = fsspec.filesystem("volgraph", spec=SLOW.replace("20000", "500000").replace("unlink,writev", "create"))
+    fs = fsspec.filesystem("volgraph", spec=SLOW.replace("unlink,writev", "create"))
 
     def hold_back() -> None:
         with fs.transaction:
             fs.open("/f", "wb")
 
     for call in (hold_back, lambda: fs.pipe("/f", b"text")):
-        interrupted(call)
-        time.sleep(1)
+        interrupt_at_delayed_fop(fs, call)
         assert fs.ls("/") == []
     fs.close()
 

@@ -11,6 +11,8 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.mirrors import disk_mirror
+from tests.support.waiting import HANG_SECONDS
 from volgraph import SpecError, Translator
 from volgraph.graph import EVERYTHING, ChildDown, ChildUp, Event, ParentUp
 from volgraph.graph import options as kinds
@@ -106,8 +108,8 @@ async def test_open_returns_when_every_child_has_spoken_and_goes_on_without_one_
     anyio_backend: str,
 ) -> None:
     top = Afr("mirror", (Memory("near"), Slow("far", says="no route")), known_children=False)
-    with anyio.fail_after(5):
-        async with volgraph.open(top, wait=60) as vol:
+    with anyio.fail_after(HANG_SECONDS):
+        async with volgraph.open(top, wait=3600) as vol:
             await vol.write_bytes("/f", b"one copy")
             assert vol.status().children[1].reason == "no route"
 
@@ -250,18 +252,14 @@ async def test_a_copy_that_is_kept_out_is_named_when_the_volume_is_opened(
     anyio_backend: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """An empty folder, where a disk was mounted, looks like a copy that is there."""
-
-    def mirror() -> Afr:
-        return Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in "ab"])
-
     for name in "ab":
         (tmp_path / name).mkdir()
-    async with volgraph.open(mirror()) as vol:
+    async with volgraph.open(disk_mirror(tmp_path / "a", tmp_path / "b")) as vol:
         await vol.write_bytes("/f", b"text")
     (tmp_path / "b").rename(tmp_path / "unmounted")
     (tmp_path / "b").mkdir()
     assert caplog.text == ""
-    async with volgraph.open(mirror()):
+    async with volgraph.open(disk_mirror(tmp_path / "a", tmp_path / "b")):
         pass
 
     (record,) = caplog.records

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -134,13 +135,20 @@ def test_a_lock_that_is_never_left_goes_with_the_volume() -> None:
 
 
 def test_an_interrupt_ends_what_waits_and_the_volume_closes_at_once() -> None:
-    def interrupt() -> None:
-        os.kill(os.getpid(), signal.SIGINT)
+    class Interrupts(volgraph.Translator):
+        is_armed = False
 
-    with volgraph.open_sync(Memory("m")) as vol:
+        async def lk(self, *args: Any, **kwargs: Any) -> Any:
+            if self.is_armed:
+                self.is_armed = False
+                os.kill(os.getpid(), signal.SIGINT)
+            return await self.child.lk(*args, **kwargs)
+
+    top = Interrupts("top", [Memory("m")])
+    with volgraph.open_sync(top) as vol:
         holder, waiter = vol.open("/f", "wb"), vol.open("/f", "wb")
         with holder.lock():
-            threading.Timer(0.1, interrupt).start()
+            top.is_armed = True
             with pytest.raises(KeyboardInterrupt), waiter.lock():
                 pass
         with waiter.lock(wait=False):

@@ -2,7 +2,6 @@
 
 import re
 import threading
-import time
 
 import anyio
 import fsspec
@@ -10,7 +9,9 @@ import pytest
 
 import volgraph
 from tests.support.protocol.simulated import PORT, both_backends, serving
+from tests.support.waiting import HANG_SECONDS
 from volgraph.command import main
+from volgraph.graph.sockets import Sockets
 from volgraph.testing.time.loop import run
 from volgraph.testing.time.network import SimNetwork
 from volgraph.testing.time.seams import simulated
@@ -102,13 +103,22 @@ end-volume
 
 
 @pytest.fixture
-def port_of_a_late_server(free_tcp_port, tmp_path):
-    """A server begins to listen there half a second later."""
+def port_of_a_late_server(free_tcp_port, tmp_path, monkeypatch):
+    """A server begins to listen there when a client has been refused."""
     (tmp_path / "net.vol").write_text(SPEC.format(port=free_tcp_port))
-    over = threading.Event()
+    refused, over, connect = threading.Event(), threading.Event(), Sockets.connect
+
+    async def connect_and_notify(*args):
+        try:
+            return await connect(*args)
+        except ConnectionRefusedError:
+            refused.set()
+            raise
+
+    monkeypatch.setattr(Sockets, "connect", connect_and_notify)
 
     def serve():
-        time.sleep(0.5)
+        assert refused.wait(HANG_SECONDS)
         server = Server(
             "server",
             [Memory("brick")],
@@ -118,7 +128,7 @@ def port_of_a_late_server(free_tcp_port, tmp_path):
             volume_filename=str(tmp_path / "net.vol"),
         )
         with volgraph.open_sync(server):
-            over.wait(60)
+            over.wait()
 
     thread = threading.Thread(target=serve)
     thread.start()

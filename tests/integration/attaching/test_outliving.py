@@ -1,6 +1,7 @@
 """Calls of an attached program, with owners that come and go at the worst moment."""
 
 import errno
+import functools
 
 import anyio
 import pytest
@@ -9,9 +10,18 @@ from volgraph.attaching import outliving
 from volgraph.attaching.attached import Attached
 from volgraph.attaching.outliving import Outliving
 from volgraph.graph import ROOT_LOC, Call, ChildDown, ChildUp, Graph, Loc
+from volgraph.testing import run
 from volgraph.translators.protocol.calls import Calls
 
-pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
+
+def on_the_virtual_clock(test):
+    """Run an async test on both event loops, in simulated time."""
+
+    @pytest.mark.parametrize("backend", ["asyncio", "trio"])
+    def simulated(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+        run(functools.partial(test, monkeypatch), 1, backend)
+
+    return simulated
 
 
 class WithDisks:
@@ -24,6 +34,7 @@ def attached() -> Outliving:
     return Outliving("mirror", [Attached("owner", remote_host="pid-0", remote_subvolume="mirror")])
 
 
+@on_the_virtual_clock
 async def test_an_owner_that_ends_as_soon_as_it_has_come_is_waited_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outliving, "OWNER_SECONDS", 0.1)
     node = attached()
@@ -37,6 +48,7 @@ async def test_an_owner_that_ends_as_soon_as_it_has_come_is_waited_for_again(mon
     assert caught.value.errno == errno.ENOTCONN
 
 
+@on_the_virtual_clock
 async def test_an_owner_that_is_about_to_come_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine `volgraph keep` needs many seconds to load."""
     monkeypatch.setattr(outliving, "OWNER_SECONDS", 0.1)
@@ -55,6 +67,7 @@ async def test_an_owner_that_is_about_to_come_is_waited_for(monkeypatch: pytest.
     assert looks == []
 
 
+@on_the_virtual_clock
 async def test_a_next_owner_that_cannot_start_is_not_tried_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outliving, "OWNER_SECONDS", 1.0)
     monkeypatch.setattr(outliving, "LOOK_SECONDS", 0.01)
@@ -74,6 +87,7 @@ async def test_a_next_owner_that_cannot_start_is_not_tried_for_ever(monkeypatch:
     assert started.count(False) == outliving.STARTS_MAX
 
 
+@on_the_virtual_clock
 async def test_an_answer_counts_though_the_owner_has_ended_since(monkeypatch: pytest.MonkeyPatch) -> None:
     """Asked again, the next owner would say the same of a file that was never there; the call would take it for its own
     work, and report that it has removed the file."""
@@ -94,9 +108,11 @@ async def test_an_answer_counts_though_the_owner_has_ended_since(monkeypatch: py
             await node.unlink(Call(), ROOT_LOC)
 
 
-async def test_a_call_that_waits_for_an_owner_ends_with_the_volume() -> None:
+@on_the_virtual_clock
+async def test_a_call_that_waits_for_an_owner_ends_with_the_volume(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else a program that gets Ctrl-C meanwhile waits for it, half a minute long."""
     node = attached()
+    monkeypatch.setattr(outliving, "OWNER_SECONDS", 100.0)
     with anyio.fail_after(10):
         async with Graph(node) as graph:
             node.notify(ChildUp(node.client))

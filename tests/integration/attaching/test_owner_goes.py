@@ -3,7 +3,6 @@
 import errno
 import os
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,9 +10,10 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.attaching.scene import STRANGER, Program, command, mirror, program
+from tests.support.attaching.scene import STRANGER, Program, mirror, program
+from tests.support.commands import command
 from tests.support.gluster.glusterd import lives
-from tests.support.gluster.real_gluster import wait_until
+from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.attaching import next_owner, outliving
 from volgraph.graph import State
 
@@ -24,6 +24,7 @@ def _no_keeper(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(next_owner, "IDLE_SECONDS", 1)
     if not request.function.__name__.startswith("test_volgraph_keep"):
         monkeypatch.setattr(next_owner.Successor, "start", lambda self: None)
+        monkeypatch.setattr(outliving, "OWNER_SECONDS", HANG_SECONDS)
 
 
 @pytest.fixture
@@ -32,17 +33,19 @@ def spec(tmp_path: Path) -> str:
 
 
 class Following:
-    """Starts the next owner half a second after it is told to."""
+    """Starts the next owner in the background."""
 
     def __init__(self, spec: str, before: str = "") -> None:
-        self._thread = threading.Thread(target=self._start, args=(spec, before))
+        self._spec, self._before = spec, before
         self._program: Program | None = None
 
-    def _start(self, spec: str, before: str) -> None:
-        time.sleep(0.5)
-        self._program = Program(spec, before)
+    def _start(self, first: Program) -> None:
+        first.process.wait(HANG_SECONDS)
+        self._program = Program(self._spec, self._before)
 
-    def soon(self) -> None:
+    def after(self, first: Program) -> None:
+        """Start it when the first owner has exited. Return immediately."""
+        self._thread = threading.Thread(target=self._start, args=(first,))
         self._thread.start()
 
     @property
@@ -72,7 +75,7 @@ def test_calls_wait_for_the_next_owner_and_files_stay_open(spec: str, killed: bo
     ):
         file.write(b"abc")
         (first.kill if killed else first.end)()
-        second.soon()
+        second.after(first)
         assert vol.listdir("/") == ["f", "hello"]
         file.write(b"def")
         assert second.program.tell("vol.read_bytes('/f')") == "b'abcdef'"
@@ -107,9 +110,12 @@ Afr.statfs = statfs
 """
 
 
-def test_a_call_that_the_ending_owner_refuses_waits_for_the_next_one(spec: str) -> None:
-    with following(spec) as second, program(spec, ENDING), volgraph.open_sync(spec) as vol:
-        second.soon()
+def test_a_call_that_the_ending_owner_refuses_waits_for_the_next_one(
+    spec: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outliving, "LOOK_SECONDS", HANG_SECONDS)  # the time that the owner has to exit
+    with following(spec) as second, program(spec, ENDING) as first, volgraph.open_sync(spec) as vol:
+        second.after(first)
         assert vol.statvfs("/").f_blocks > 0
 
 
@@ -123,15 +129,15 @@ def test_volgraph_keep_takes_disks_that_come_back_after_the_owner_has_ended(spec
             (tmp_path / name).rename(tmp_path / f"{name}.away")
         if not noticed:
             first.kill()
-        wait_until(lambda: vol.graph.top.state is State.DOWN, "the volume is down", 60)
+        wait_until(lambda: vol.graph.top.state is State.DOWN, "the volume is down")
         if noticed:
             first.end()
         for name in "ab":
             (tmp_path / f"{name}.away").rename(tmp_path / name)
-        wait_until(lambda: vol.graph.top.state is State.UP, "the volume is back", 30)
+        wait_until(lambda: vol.graph.top.state is State.UP, "the volume is back")
         assert vol.listdir("/") == ["hello"]
         keeper = vol.graph.top.client.pid
-    wait_until(lambda: not lives(keeper), "the keeper has ended", 30)
+    wait_until(lambda: not lives(keeper), "the keeper has ended")
 
 
 def test_volgraph_keep_takes_over_until_nobody_uses_the_volume(spec: str, tmp_path: Path) -> None:
@@ -142,9 +148,7 @@ def test_volgraph_keep_takes_over_until_nobody_uses_the_volume(spec: str, tmp_pa
             file.write(b"text")
             assert " keep --until-idle " in record.read_text()
             assert command("status", spec).returncode == 0
-        deadline = time.monotonic() + 60
-        while "clean 1" not in record.read_text() and time.monotonic() < deadline:
-            time.sleep(0.1)
+        wait_until(lambda: "clean 1" in record.read_text(), "the keeper to exit")
     with volgraph.open_sync(spec) as vol:  # the disks are free again
         assert vol.read_bytes("/f") == b"text"
         assert str(os.getpid()) in record.read_text()
@@ -166,11 +170,9 @@ def test_without_a_next_owner_the_error_says_what_to_do(spec: str, monkeypatch: 
         with pytest.raises(OSError, match="open the volume again") as caught:
             vol.listdir("/")
         assert caught.value.errno == errno.ENOTCONN
-        second.soon()
+        second.after(first)
         assert second.program.tell("vol.listdir('/')") == "['hello']"
-        deadline = time.monotonic() + 20
-        while vol.status().state != "up" and time.monotonic() < deadline:
-            time.sleep(0.05)
+        wait_until(lambda: vol.status().state == "up", "the volume to come up")
         assert vol.read_bytes("/hello") == b"hello"  # it is back without being opened again
 
 
@@ -182,7 +184,7 @@ def test_a_file_that_was_made_read_only_meanwhile_stays_open(spec: str) -> None:
         with volgraph.open_sync(spec) as vol, vol.open("/f", "w+b") as file:
             vol.chmod("/f", 0o444)
             first.kill()
-            second.soon()
+            second.after(first)
             assert file.write(b"text") == 4
 
 
@@ -225,7 +227,7 @@ def test_a_call_whose_answer_was_lost_takes_effect_once(spec: str, fop: str) -> 
         first = Program(spec, DIES_AFTER.format(fop=fop))
         first.tell("vol.setxattr('/hello', 'user.x', b'')")
         with volgraph.open_sync(spec) as vol:
-            second.soon()
+            second.after(first)
             change(vol)
             assert first.process.wait() == 9
             assert is_right(vol)
@@ -256,13 +258,13 @@ def test_volgraph_keep_learns_from_the_clients_which_replica_is_stale(
         swap_in_the_stale_disk(tmp_path)
         with pytest.raises(OSError, match="b misses changes that a has") as caught:
             # The next owner may have opened a before the swap. It serves that brick until its next health check.
-            wait_until(lambda: vol.read_bytes("/f") != b"new", "a is found missing", 60)
+            wait_until(lambda: vol.read_bytes("/f") != b"new", "a is found missing")
         assert caught.value.errno == errno.ENOTCONN
         if way_out == "it is forgotten":
             assert command("heal", "--forget", "a", "--anyway", spec).returncode == 0
         else:
             (tmp_path / "a.away").rename(tmp_path / "a")
-        wait_until(lambda: vol.graph.top.state is State.UP, "the volume is up", 60)
+        wait_until(lambda: vol.graph.top.state is State.UP, "the volume is up")
         assert vol.read_bytes("/f") == (b"old" if way_out == "it is forgotten" else b"new")
 
 
@@ -272,6 +274,6 @@ def test_a_client_warns_if_the_next_owner_lacks_a_replica(
     with following(spec) as second, program(spec) as first, volgraph.open_sync(spec) as vol:
         first.end()
         (tmp_path / "a").rename(tmp_path / "a.away")
-        second.soon()
+        second.after(first)
         assert vol.read_bytes("/hello") == b"hello"
-        wait_until(lambda: "mirror works without a" in caplog.text, "the client warns", 60)
+        wait_until(lambda: "mirror works without a" in caplog.text, "the client warns")

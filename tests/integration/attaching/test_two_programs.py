@@ -8,7 +8,6 @@ import stat
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
@@ -19,7 +18,9 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.attaching.scene import SPEC, STRANGER, Program, command, command_process, mirror, program
+from tests.support.attaching.scene import SPEC, STRANGER, Program, mirror, program
+from tests.support.commands import command, command_process
+from tests.support.waiting import until, wait_until
 from volgraph.attaching import attached, door, taking
 from volgraph.attaching.description import described
 from volgraph.graph.own_folder import folder_of
@@ -96,13 +97,9 @@ def test_a_door_is_removed_by_its_own_path(spec: str, library: str, tmp_path: Pa
     """From Python 3.13 on, event loops remove sockets themselves. The path that this one was bound to goes through a
     descriptor, whose number belongs to another file by then."""
 
-    def wait_for(door: Path) -> None:
-        while not door.exists():
-            time.sleep(0.01)
-
     async def work() -> None:
         async with volgraph.open(spec):
-            await anyio.to_thread.run_sync(wait_for, tmp_path / "b/.glusterfs/volgraph.sock")
+            await until((tmp_path / "b/.glusterfs/volgraph.sock").exists)
             taken = [os.open(spec, os.O_RDONLY) for _ in range(20)]
         await anyio.sleep(0.01)
         for fd in taken:
@@ -350,8 +347,7 @@ def busy(owner: Program, folder: Path) -> Iterator[str]:
     began, done = folder / "began", folder / "done"
     computing = threading.Thread(target=owner.tell, args=[f"vol._wait(compute, {str(began)!r}, {str(done)!r})"])
     computing.start()
-    while not began.exists():
-        time.sleep(0.01)
+    wait_until(began.exists)
     try:
         yield "it is busy"
     finally:
@@ -386,7 +382,7 @@ def test_an_owner_that_does_not_answer_is_named_with_what_helps(
             listed = threads.submit(vol.listdir, "/")
             with pytest.raises(OSError, match=f"pid {owner.pid} .*{why}"):
                 anyio.run(come_in_late)
-            (message,) = caplog.messages
+            (message,) = wait_until(lambda: caplog.messages, "the warning")
             assert message.startswith(f"mirror waits for pid {owner.pid}, which has the disks: {why}")
         assert listed.result() == ["hello"]
 

@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 PROGRAM = """
 import gc, sys
 import anyio
@@ -11,20 +13,22 @@ from volgraph import command
 from volgraph.commands import collector, files
 
 async def look(args, volume, where):
-    print(gc.isenabled())
-    await anyio.sleep(0.2)
-    print(gc.isenabled(), gc.get_freeze_count() > 0)
+    await anyio.sleep(0.01)  # a timer that is due sooner runs first
+    print(gc.isenabled(), gc.isenabled() and gc.get_freeze_count() > 0)
 
 files.ls = look
-collector.SHORT_SECONDS = 0.1
+collector.SHORT_SECONDS = float(sys.argv[1])
 sys.argv = ["volgraph", "ls", "m.vol"]
 sys.exit(command.main())
 """
 
 
-def test_it_is_paused_for_a_short_command_only(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("short_seconds", "printed"), [("3600", "False False\n"), ("0", "True True\n")])
+def test_it_is_paused_for_a_short_command_only(tmp_path: Path, short_seconds: str, printed: str) -> None:
     (tmp_path / "m.vol").write_text("volume m\n  type storage/memory\nend-volume\n")
-    done = subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, capture_output=True, text=True, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM, short_seconds], cwd=tmp_path, capture_output=True, text=True, check=True
+    )
 
-    assert done.stdout == "False\nTrue True\n"
+    assert done.stdout == printed
     assert done.stderr == ""

@@ -3,17 +3,14 @@
 import errno
 import io
 import os
-import signal
 import subprocess
-import sys
 import tempfile
-import time
-from collections.abc import Callable
 from contextlib import redirect_stdout
 from pathlib import Path
 
 import pytest
 
+from tests.support.commands import Runner, interrupted_command, runner
 from tests.support.storage.bricks import AS_ROOT
 from tests.support.storage.ordinary_user import USER, in_a_process_of_its_own
 from volgraph.command import main
@@ -22,20 +19,14 @@ from volgraph.commands.summaries import ByFolder
 from volgraph.graph import fail
 from volgraph.translators import Afr
 
-Run = Callable[..., tuple[int, str, str]]
+
+@pytest.fixture
+def run(mirror_folder: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
+    return runner(capsys, "--set", f"dir={mirror_folder}")
 
 
 @pytest.fixture
-def run(mirror_folder: Path, capsys: pytest.CaptureFixture[str]) -> Run:
-    def call(command: str, *arguments: str) -> tuple[int, str, str]:
-        status = main([command, "--set", f"dir={mirror_folder}", *arguments])
-        return status, *capsys.readouterr()
-
-    return call
-
-
-@pytest.fixture
-def full_beside_new(run: Run, tmp_path: Path) -> Run:
+def full_beside_new(run: Runner, tmp_path: Path) -> Runner:
     """Both disks were away, and a file was written all the same. Now the disk a is back, with all photos."""
     for name in ("1", "2", "3"):
         (tmp_path / name).write_text(f"photo {name}")
@@ -49,7 +40,7 @@ def full_beside_new(run: Run, tmp_path: Path) -> Run:
     return run
 
 
-def test_status_says_which_disk_has_the_files_and_how_to_keep_them_all(full_beside_new: Run, tmp_path: Path) -> None:
+def test_status_says_which_disk_has_the_files_and_how_to_keep_them_all(full_beside_new: Runner, tmp_path: Path) -> None:
     run = full_beside_new
     _, _, error = run("ls", "m.vol")
     _, out, _ = run("status", "m.vol")
@@ -62,7 +53,7 @@ def test_status_says_which_disk_has_the_files_and_how_to_keep_them_all(full_besi
         assert sorted(path.name for path in (tmp_path / disk).glob("?")) == ["1", "2", "3"]
 
 
-def test_the_fuller_disk_is_not_filled_from_the_emptier_one(full_beside_new: Run, tmp_path: Path) -> None:
+def test_the_fuller_disk_is_not_filled_from_the_emptier_one(full_beside_new: Runner, tmp_path: Path) -> None:
     status, _, error = full_beside_new("heal", "--accept", "a", "m.vol")
 
     assert status == 1
@@ -74,7 +65,7 @@ def test_the_fuller_disk_is_not_filled_from_the_emptier_one(full_beside_new: Run
     assert sorted(path.name for path in (tmp_path / "a").glob("?")) == ["1", "2"]
 
 
-def test_the_advice_for_a_foreign_disk_erases_nothing(full_beside_new: Run) -> None:
+def test_the_advice_for_a_foreign_disk_erases_nothing(full_beside_new: Runner) -> None:
     _, _, error = full_beside_new("heal", "--accept", "b", "m.vol")
 
     assert "--join" in error
@@ -82,14 +73,14 @@ def test_the_advice_for_a_foreign_disk_erases_nothing(full_beside_new: Run) -> N
     assert "delete" not in error
 
 
-def test_the_right_disk_is_mounted_later(full_beside_new: Run, tmp_path: Path) -> None:
+def test_the_right_disk_is_mounted_later(full_beside_new: Runner, tmp_path: Path) -> None:
     (tmp_path / "b").rename(tmp_path / "mount-point-b")
     (tmp_path / "disk-b").rename(tmp_path / "b")
 
     assert full_beside_new("ls", "m.vol") == (0, "1\n2\n", "")
 
 
-def test_swapped_disks(run: Run, tmp_path: Path) -> None:
+def test_swapped_disks(run: Runner, tmp_path: Path) -> None:
     assert run("mkdir", "m.vol:/d")[0] == 0
     (tmp_path / "a").rename(tmp_path / "c")
     (tmp_path / "b").rename(tmp_path / "a")
@@ -101,7 +92,7 @@ def test_swapped_disks(run: Run, tmp_path: Path) -> None:
     assert "heal --accept" not in run("ls", "m.vol")[2]
 
 
-def test_a_copy_that_goes_while_it_is_accepted(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_copy_that_goes_while_it_is_accepted(run: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
     async def goes(*args: object) -> None:
         raise fail(errno.ENOTCONN, "b")
 
@@ -112,8 +103,8 @@ def test_a_copy_that_goes_while_it_is_accepted(run: Run, monkeypatch: pytest.Mon
     assert run("heal", "--accept", "b", "m.vol") == (1, "", told)
 
 
-def test_a_copy_whose_filling_is_interrupted(run: Run, tmp_path: Path) -> None:
-    slow = "volume slow\n  type debug/delay-gen\n  option delay-percentage 100\n  option delay-duration 300000\n"
+def test_a_copy_whose_filling_is_interrupted(run: Runner, tmp_path: Path) -> None:
+    slow = "volume slow\n  type debug/delay-gen\n  option delay-percentage 100\n  option delay-duration 20000\n"
     slow += "  option enable create,mknod,writev\n  subvolumes b\nend-volume\nvolume mirror\n"
     spec = (
         (tmp_path / "m.vol").read_text().replace("volume mirror\n", slow).replace("subvolumes a b", "subvolumes a slow")
@@ -121,22 +112,18 @@ def test_a_copy_whose_filling_is_interrupted(run: Run, tmp_path: Path) -> None:
     (tmp_path / "m.vol").write_text(spec)
     for number in range(12):
         (tmp_path / "a" / f"{number}").write_text("x" * number)
-    command = [sys.executable, "-m", "volgraph", "heal", "--set", f"dir={tmp_path}", "--accept", "slow", "m.vol"]
-    process = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-    while not any((tmp_path / "b").glob("[0-9]*")) and process.poll() is None:
-        time.sleep(0.01)
-    process.send_signal(signal.SIGINT)
-    _, error = process.communicate(timeout=30)
+    words = ["heal", "--set", f"dir={tmp_path}", "--accept", "slow", "m.vol"]
+    done = interrupted_command(*words, when="any(pathlib.Path('b').glob('[0-9]*'))", cwd=tmp_path)
 
-    assert process.returncode == 130
-    assert error == "volgraph: slow is being filled and not complete: heal --accept slow goes on\n"
+    assert done.returncode == 130
+    assert done.stderr == "volgraph: slow is being filled and not complete: heal --accept slow goes on\n"
     assert "slow is being filled and not complete: heal goes on" in run("status", "m.vol")[1]
     assert run("heal", "m.vol")[0] == 0
     assert "complete" not in run("status", "m.vol")[1]
 
 
 def test_some_files_of_a_copy_that_is_filled_are_shown_and_the_others_counted_by_folder(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(30):
         place = tmp_path / "a" / f"{number % 2}"
@@ -152,7 +139,7 @@ def test_some_files_of_a_copy_that_is_filled_are_shown_and_the_others_counted_by
     assert counts.startswith(f"{5 + sum(more)} healed, 0 pending")
 
 
-def test_what_waits_for_a_copy_does_not_hide_what_brings_it_back(run: Run, tmp_path: Path) -> None:
+def test_what_waits_for_a_copy_does_not_hide_what_brings_it_back(run: Runner, tmp_path: Path) -> None:
     assert run("ls", "m.vol")[0] == 0
     (tmp_path / "b").rename(tmp_path / "unplugged")
     for number in range(30):
@@ -168,7 +155,7 @@ def test_what_waits_for_a_copy_does_not_hide_what_brings_it_back(run: Run, tmp_p
         assert len([line for line in run("heal", option, "m.vol")[1].splitlines() if line.startswith("pending")]) > 30
 
 
-def test_each_object_has_a_line_if_a_person_wants_the_list(run: Run, tmp_path: Path) -> None:
+def test_each_object_has_a_line_if_a_person_wants_the_list(run: Runner, tmp_path: Path) -> None:
     for number in range(30):
         (tmp_path / "a" / f"{number}").write_text("photo")
     _, out, _ = run("heal", "--accept", "b", "--list", "m.vol")
@@ -186,7 +173,7 @@ def test_deep_folders_are_counted_as_part_of_those_above_if_there_are_many() -> 
 
 
 @pytest.mark.skipif(not AS_ROOT, reason="NOT RUN: needs root, to make a file of root")
-def test_a_file_of_root_on_the_disks_of_a_user(run: Run, mirror_folder: Path) -> None:
+def test_a_file_of_root_on_the_disks_of_a_user(run: Runner, mirror_folder: Path) -> None:
     assert run("heal", "--verify", "m.vol")[0] == 0  # loads what the ordinary user could not
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)

@@ -5,34 +5,26 @@ import pty
 import re
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 import volgraph
-from volgraph.command import main
+from tests.support.commands import Runner, runner
 
 MEMORY = "volume m\n  type storage/posix\n  option directory {directory}\nend-volume\n"
 MEBI = 1 << 20
 
-Run = Callable[..., tuple[int, str, str]]
-
 
 @pytest.fixture
-def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Runner:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "brick").mkdir()
     (tmp_path / "m.vol").write_text(MEMORY.format(directory=tmp_path / "brick"))
-
-    def call(*arguments: str) -> tuple[int, str, str]:
-        status = main(arguments)
-        return status, *capsys.readouterr()
-
-    return call
+    return runner(capsys)
 
 
-def test_several_go_into_a_directory_and_into_nothing_else(run: Run, tmp_path: Path) -> None:
+def test_several_go_into_a_directory_and_into_nothing_else(run: Runner, tmp_path: Path) -> None:
     for name in ("one", "two"):
         (tmp_path / name).write_text(name)
     os.mkdir("out")
@@ -46,7 +38,7 @@ def test_several_go_into_a_directory_and_into_nothing_else(run: Run, tmp_path: P
     assert run("cp", "m.vol:/d/one", "m.vol:/d/two", "one") == (1, "", "volgraph: one: Not a directory\n")
 
 
-def test_what_fails_in_the_middle_is_named_and_the_rest_is_copied(run: Run, tmp_path: Path) -> None:
+def test_what_fails_in_the_middle_is_named_and_the_rest_is_copied(run: Runner, tmp_path: Path) -> None:
     for name in ("a", "b", "c"):
         (tmp_path / "t" / name).mkdir(parents=True)
         (tmp_path / "t" / name / "f").write_text(name)
@@ -58,7 +50,7 @@ def test_what_fails_in_the_middle_is_named_and_the_rest_is_copied(run: Run, tmp_
     assert run("cat", "m.vol:/t/a/f", "m.vol:/t/c/f") == (0, "ac", "")
 
 
-def test_what_is_neither_file_nor_directory_is_copied_with_r_only(run: Run) -> None:
+def test_what_is_neither_file_nor_directory_is_copied_with_r_only(run: Runner) -> None:
     os.mkfifo("fifo")
 
     assert run("cp", "fifo", "m.vol:/") == (1, "", "volgraph: fifo: Not a file (cp -r copies it)\n")
@@ -66,7 +58,7 @@ def test_what_is_neither_file_nor_directory_is_copied_with_r_only(run: Run) -> N
     assert run("ls", "-l", "m.vol:/")[1].startswith("prw")
 
 
-def test_a_directory_goes_not_into_its_own_brick_nor_the_brick_into_itself(run: Run, tmp_path: Path) -> None:
+def test_a_directory_goes_not_into_its_own_brick_nor_the_brick_into_itself(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "brick/d").mkdir()
     complaint = ": Is a brick of the volume, or lies in one\n"
 
@@ -74,7 +66,7 @@ def test_a_directory_goes_not_into_its_own_brick_nor_the_brick_into_itself(run: 
     assert run("cp", "-r", "m.vol:/d", "brick/new") == (1, "", f"volgraph: brick/new{complaint}")
 
 
-def test_progress_is_shown_on_a_terminal_only(run: Run, tmp_path: Path) -> None:
+def test_progress_is_shown_on_a_terminal_only(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "long").write_bytes(bytes(40 * MEBI))
     terminal, theirs = pty.openpty()
     code = "import sys; from volgraph.command import main; sys.exit(main(['cp', 'long', 'm.vol:/']))"
@@ -95,7 +87,7 @@ def test_progress_is_shown_on_a_terminal_only(run: Run, tmp_path: Path) -> None:
     assert run("cp", "long", "m.vol:/again") == (0, "", "")
 
 
-def test_a_copy_of_a_volume_is_the_same_as_its_brick(run: Run, tmp_path: Path) -> None:
+def test_a_copy_of_a_volume_is_the_same_as_its_brick(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "t").mkdir()
     (tmp_path / "t/f").write_text("x")
     os.link(tmp_path / "t/f", tmp_path / "t/g")
@@ -108,7 +100,7 @@ LINKS = {"cover": "trip/1.jpg", "dangling": "nowhere", "latest": "trip", "loop":
 
 
 @pytest.fixture
-def links(run: Run, tmp_path: Path) -> None:
+def links(run: Runner, tmp_path: Path) -> None:
     """A directory, and symlinks of each kind: here, and in the volume."""
     (tmp_path / "trip").mkdir()
     (tmp_path / "trip/1.jpg").write_text("one")
@@ -118,7 +110,7 @@ def links(run: Run, tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("links")
-def test_symlinks_that_are_named_are_copied_as_symlinks_also_a_second_time(run: Run) -> None:
+def test_symlinks_that_are_named_are_copied_as_symlinks_also_a_second_time(run: Runner) -> None:
     os.mkdir("out")
     assert run("cp", "-r", *LINKS, "m.vol:/") == (0, "", "")
     assert run("cp", "-r", *(f"m.vol:/{name}" for name in LINKS), "out") == (0, "", "")
@@ -127,7 +119,7 @@ def test_symlinks_that_are_named_are_copied_as_symlinks_also_a_second_time(run: 
 
 @pytest.mark.usefixtures("links")
 @pytest.mark.parametrize("end", ["/", "/."])
-def test_a_slash_follows_a_symlink(run: Run, end: str) -> None:
+def test_a_slash_follows_a_symlink(run: Runner, end: str) -> None:
     assert run("cp", "-r", f"latest{end}", "m.vol:/in") == (0, "", "")
     assert run("cp", "-r", f"m.vol:/latest{end}", "out") == (0, "", "")
     assert not os.path.islink("brick/in")
@@ -136,7 +128,7 @@ def test_a_slash_follows_a_symlink(run: Run, end: str) -> None:
 
 
 @pytest.mark.usefixtures("links")
-def test_without_r_a_symlink_is_followed_but_one_copy_gives_its_version_of_it(run: Run) -> None:
+def test_without_r_a_symlink_is_followed_but_one_copy_gives_its_version_of_it(run: Runner) -> None:
     assert run("cp", "m.vol:/cover", "file") == (0, "", "")
     assert not os.path.islink("file")
     refused = "volgraph: m.vol:/dangling: Is a symlink that leads nowhere (cp -r copies it)\n"
@@ -149,7 +141,7 @@ def test_without_r_a_symlink_is_followed_but_one_copy_gives_its_version_of_it(ru
 
 @pytest.mark.usefixtures("links")
 @pytest.mark.parametrize("goal", ["/", "/trip/1.jpg"])
-def test_a_symlink_replaces_neither_itself_nor_its_file(run: Run, goal: str) -> None:
+def test_a_symlink_replaces_neither_itself_nor_its_file(run: Runner, goal: str) -> None:
     refused = "volgraph: m.vol:/cover: Cannot be copied onto or into itself\n"
     assert run("cp", "-r", "m.vol:/cover", f"m.vol:{goal}") == (1, "", refused)
     assert run("cat", "m.vol:/cover") == (0, "one", "")

@@ -6,14 +6,14 @@ import re
 import signal
 import socket
 import subprocess
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 import volgraph
+from tests.support.commands import VOLGRAPH, Runner
 from volgraph.command import main
 from volgraph.volspec import parse
 
@@ -47,8 +47,6 @@ PATHS = ["ls", "tree", "df", "stat", "cat", "rm", "mv", "cp", "heal"]
 OTHERS = {"explain", "new", "demo", "unmount", "keep"}
 DIAGNOSIS = re.compile(r"\S+\.vol:\d+:\d+: .*")
 
-Run = Callable[..., tuple[int, str, str]]
-
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
@@ -60,7 +58,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
-def run(folder: Path, capsys: pytest.CaptureFixture[str]) -> Run:
+def run(folder: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
     def call(command: str, spec: str, *more: str) -> tuple[int, str, str]:
         status = main([command, *more, *(each.format(spec=spec) for each in COMMANDS[command])])
         return status, *capsys.readouterr()
@@ -72,7 +70,7 @@ def one_line(error: str) -> bool:
     return error.startswith("volgraph") and error.count("\n") == 1 and error.endswith("\n")
 
 
-def test_the_table_has_every_command(run: Run, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_table_has_every_command(run: Runner, capsys: pytest.CaptureFixture[str]) -> None:
     main(["--help"])
 
     assert set(re.findall(r"^    ([a-z]+) ", capsys.readouterr().out, re.MULTILINE)) == {*COMMANDS, *OTHERS}
@@ -170,7 +168,7 @@ def without_root() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_spec_that_cannot_be_read(command: str, run: Run, folder: Path) -> None:
+def test_a_spec_that_cannot_be_read(command: str, run: Runner, folder: Path) -> None:
     (folder / "directory").mkdir()
     (folder / "secret.vol").write_text("")
     (folder / "secret.vol").chmod(0)
@@ -194,7 +192,7 @@ def test_a_spec_that_cannot_be_read(command: str, run: Run, folder: Path) -> Non
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_spec_that_is_none(command: str, run: Run, folder: Path) -> None:
+def test_a_spec_that_is_none(command: str, run: Runner, folder: Path) -> None:
     for name, data in (
         ("binary", bytes(range(256))),
         ("empty", b""),
@@ -210,7 +208,7 @@ def test_a_spec_that_is_none(command: str, run: Run, folder: Path) -> None:
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_wrong_command_line(command: str, run: Run) -> None:
+def test_a_wrong_command_line(command: str, run: Runner) -> None:
     for more, said in (
         (("--no-such-option",), "--no-such-option"),
         (("--set", "dir"), "--set dir: write NAME=VALUE"),
@@ -227,7 +225,7 @@ def test_a_wrong_command_line(command: str, run: Run) -> None:
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_another_top_that_is_not_there(command: str, run: Run) -> None:
+def test_another_top_that_is_not_there(command: str, run: Runner) -> None:
     status, out, error = run(command, "good.vol", "--top", "nowhere")
 
     assert (status, out) == (1, "")
@@ -235,7 +233,7 @@ def test_another_top_that_is_not_there(command: str, run: Run) -> None:
 
 
 @pytest.mark.parametrize("command", OPENING)
-def test_a_brick_without_its_directory(command: str, run: Run, folder: Path) -> None:
+def test_a_brick_without_its_directory(command: str, run: Runner, folder: Path) -> None:
     (folder / "brick").rmdir()
     status, out, error = run(command, "good.vol")
 
@@ -245,7 +243,7 @@ def test_a_brick_without_its_directory(command: str, run: Run, folder: Path) -> 
 
 
 @pytest.mark.parametrize("command", OPENING)
-def test_a_brick_that_another_process_uses(command: str, run: Run, folder: Path) -> None:
+def test_a_brick_that_another_process_uses(command: str, run: Runner, folder: Path) -> None:
     with volgraph.open_sync("good.vol", top="p"):  # even a lock of this process is in the way
         status, out, error = run(command, "good.vol")
 
@@ -254,7 +252,7 @@ def test_a_brick_that_another_process_uses(command: str, run: Run, folder: Path)
 
 
 @pytest.mark.parametrize("command", PATHS)
-def test_a_path_that_is_not_there(command: str, run: Run) -> None:
+def test_a_path_that_is_not_there(command: str, run: Runner) -> None:
     spec = "good.vol:/no" if COMMANDS[command] == ["{spec}"] else "good.vol"
     status, out, error = run(command, spec, "--top", "p")
 
@@ -282,7 +280,7 @@ def test_an_output_whose_reader_has_ended(command: str, folder: Path) -> None:
     reader, writer = os.pipe()
     os.close(reader)
     done = subprocess.run(
-        [sys.executable, "-m", "volgraph", command, *more, *arguments],
+        [*VOLGRAPH, command, *more, *arguments],
         cwd=folder,
         stdout=writer,
         stderr=subprocess.PIPE,
@@ -298,7 +296,7 @@ def test_an_interrupt_while_a_server_is_silent(command: str, folder: Path) -> No
         (folder / "far.vol").write_text(FAR.format(port=mute.getsockname()[1]))
         arguments = [each.format(spec="far.vol") for each in COMMANDS[command]]
         process = subprocess.Popen(
-            [sys.executable, "-m", "volgraph", command, "--wait", "60", *arguments],
+            [*VOLGRAPH, command, "--wait", "60", *arguments],
             cwd=folder,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

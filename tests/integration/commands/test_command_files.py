@@ -5,15 +5,13 @@ import shutil
 import stat
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from tests.support.commands import Runner, runner
 from volgraph.command import main
 from volgraph.commands.missing_paths import NOT_MADE_ABOVE
-
-Run = Callable[..., tuple[int, str, str]]
 
 
 @pytest.fixture
@@ -22,17 +20,11 @@ def folder(mirror_folder: Path) -> Path:
 
 
 @pytest.fixture
-def run(folder: Path, capfd: pytest.CaptureFixture[str]) -> Run:
-    """Run one command; gives its status, output and complaints."""
-
-    def call(command: str, *arguments: str) -> tuple[int, str, str]:
-        status = main([command, "--set", f"dir={folder}", *arguments])
-        return status, *capfd.readouterr()
-
-    return call
+def run(folder: Path, capfd: pytest.CaptureFixture[str]) -> Runner:
+    return runner(capfd, "--set", f"dir={folder}")
 
 
-def test_a_file_goes_in_is_listed_shown_and_comes_out(run: Run, folder: Path) -> None:
+def test_a_file_goes_in_is_listed_shown_and_comes_out(run: Runner, folder: Path) -> None:
     (folder / "text").write_text("some text\n")
 
     assert run("cp", "text", "m.vol:/") == (
@@ -47,7 +39,7 @@ def test_a_file_goes_in_is_listed_shown_and_comes_out(run: Run, folder: Path) ->
     assert (folder / "back").read_text() == (folder / "a/text").read_text() == "some text\n"
 
 
-def test_trees_are_copied_with_r_only_and_into_a_directory_that_is_there(run: Run, folder: Path) -> None:
+def test_trees_are_copied_with_r_only_and_into_a_directory_that_is_there(run: Runner, folder: Path) -> None:
     (folder / "t/d").mkdir(parents=True)
     (folder / "t/d/f").write_text("x")
     status, _, error = run("cp", "t", "m.vol:/")
@@ -58,7 +50,7 @@ def test_trees_are_copied_with_r_only_and_into_a_directory_that_is_there(run: Ru
     assert (folder / "out/f").read_text() == "x"
 
 
-def test_cp_works_between_two_places_of_volumes(run: Run, folder: Path) -> None:
+def test_cp_works_between_two_places_of_volumes(run: Runner, folder: Path) -> None:
     (folder / "text").write_text("x")
     run("cp", "text", "m.vol:/one")
 
@@ -66,7 +58,7 @@ def test_cp_works_between_two_places_of_volumes(run: Run, folder: Path) -> None:
     assert run("cat", "m.vol:/two")[1] == "x"
 
 
-def test_nothing_is_copied_onto_or_into_itself(run: Run, folder: Path) -> None:
+def test_nothing_is_copied_onto_or_into_itself(run: Runner, folder: Path) -> None:
     (folder / "t/d").mkdir(parents=True)
     (folder / "t/f").write_text("x")
     run("cp", "-r", "t", "m.vol:/t")
@@ -77,7 +69,7 @@ def test_nothing_is_copied_onto_or_into_itself(run: Run, folder: Path) -> None:
     assert run("cat", "m.vol:/t/f")[1] == "x"
 
 
-def test_directories_are_made_moved_and_removed(run: Run) -> None:
+def test_directories_are_made_moved_and_removed(run: Runner) -> None:
     assert run("mkdir", "m.vol:/d") == (0, "", "")
     assert run("mkdir", "m.vol:/d") == (1, "", "volgraph: m.vol:/d: File exists\n")
     assert run("mkdir", "-p", "m.vol:/d/e/f") == (0, "", "")
@@ -91,7 +83,7 @@ def test_directories_are_made_moved_and_removed(run: Run) -> None:
     assert run("ls", "m.vol:/") == (0, "", "")
 
 
-def test_a_whole_volume_is_emptied_only_when_that_is_said(run: Run, folder: Path) -> None:
+def test_a_whole_volume_is_emptied_only_when_that_is_said(run: Runner, folder: Path) -> None:
     run("mkdir", "-p", "m.vol:/d/e", "m.vol:/f")
 
     for root in ("/", "//", "/.", "/d/..", "/d/e/../.."):
@@ -105,7 +97,7 @@ def test_a_whole_volume_is_emptied_only_when_that_is_said(run: Run, folder: Path
     assert run("mkdir", "m.vol:/d") == (0, "", "")
 
 
-def test_long_listings_and_stat_tell_the_attributes(run: Run, folder: Path) -> None:
+def test_long_listings_and_stat_tell_the_attributes(run: Runner, folder: Path) -> None:
     (folder / "text").write_text("12345")
     os.chmod(folder / "text", 0o640)
     os.utime(folder / "text", ns=(0, 1_000_000_007))
@@ -226,7 +218,7 @@ def test_quoted_names_are_those_of_the_systems_ls(tmp_path: Path) -> None:
         (("ls", "gluster://host"), "gluster://host: Not the address of a spec: write gluster://HOST[:PORT]/ID"),
     ],
 )
-def test_what_cannot_be_done_is_one_line_that_names_it(run: Run, arguments: tuple[str, ...], complaint: str) -> None:
+def test_what_cannot_be_done_is_one_line_that_names_it(run: Runner, arguments: tuple[str, ...], complaint: str) -> None:
     assert run("mkdir", "m.vol:/café")[0] == 0
     assert run("cp", "m.vol", "m.vol:/here")[0] == run("cp", "m.vol", "m.vol:/café/x")[0] == 0
     assert run(*arguments) == (1, "", f"volgraph: {complaint}\n")
@@ -248,7 +240,7 @@ def test_what_cannot_be_done_is_one_line_that_names_it(run: Run, arguments: tupl
     ],
 )
 def test_a_wrong_command_line_has_status_2_and_a_line_that_says_why(
-    run: Run, arguments: tuple[str, ...], complaint: str
+    run: Runner, arguments: tuple[str, ...], complaint: str
 ) -> None:
     status, out, error = run(*arguments)
 
@@ -257,7 +249,7 @@ def test_a_wrong_command_line_has_status_2_and_a_line_that_says_why(
     assert "Traceback" not in error
 
 
-def test_what_fails_at_one_place_keeps_no_other_from_being_done(run: Run) -> None:
+def test_what_fails_at_one_place_keeps_no_other_from_being_done(run: Runner) -> None:
     run("mkdir", "m.vol:/a", "m.vol:/b", "m.vol:/b/c")
 
     assert run("ls", "m.vol:/a", "m.vol:/no", "m.vol:/b") == (
@@ -269,13 +261,13 @@ def test_what_fails_at_one_place_keeps_no_other_from_being_done(run: Run) -> Non
     assert run("ls", "m.vol:/") == (0, "a\n", "")
 
 
-def test_a_volume_is_opened_once_for_all_its_places(run: Run, folder: Path) -> None:
+def test_a_volume_is_opened_once_for_all_its_places(run: Runner, folder: Path) -> None:
     (folder / "once.vol").write_text("volume m\n  type storage/memory\nend-volume\n")
 
     assert run("mkdir", "once.vol:/a", "once.vol:/a/b") == (0, "", "")
 
 
-def test_links_are_shown_with_what_they_say(run: Run, folder: Path) -> None:
+def test_links_are_shown_with_what_they_say(run: Runner, folder: Path) -> None:
     os.symlink("some where", folder / "link")
     os.mkdir(folder / "t")
     os.rename(folder / "link", folder / "t/link")
@@ -285,14 +277,14 @@ def test_links_are_shown_with_what_they_say(run: Run, folder: Path) -> None:
     assert run("stat", "m.vol:/t/link")[1].startswith("m.vol:/t/link -> some where\n")
 
 
-def test_a_full_disk_below_a_local_copy_is_named(run: Run, folder: Path) -> None:
+def test_a_full_disk_below_a_local_copy_is_named(run: Runner, folder: Path) -> None:
     (folder / "text").write_text("x")
     run("cp", "text", "m.vol:/text")
 
     assert run("cp", "m.vol:/text", "/dev/full") == (1, "", "volgraph: /dev/full: No space left on device\n")
 
 
-def test_a_volume_that_is_down_is_one_line_that_says_why(run: Run, folder: Path) -> None:
+def test_a_volume_that_is_down_is_one_line_that_says_why(run: Runner, folder: Path) -> None:
     for name in ("a", "b"):
         (folder / name).rmdir()
     status, out, error = run("ls", "m.vol:/")

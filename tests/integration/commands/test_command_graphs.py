@@ -3,11 +3,11 @@
 import json
 import re
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from tests.support.commands import Runner, runner
 from volgraph import __version__, parse, volspec
 from volgraph.command import main
 
@@ -52,24 +52,17 @@ COMMANDS = [
     "unmount",
 ]
 
-Run = Callable[..., tuple[int, str, str]]
-
 
 @pytest.fixture
-def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Runner:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     (tmp_path / "good.vol").write_text(GOOD)
     (tmp_path / "bad.vol").write_text(BAD)
-
-    def call(*arguments: str) -> tuple[int, str, str]:
-        status = main(arguments)
-        return status, *capsys.readouterr()
-
-    return call
+    return runner(capsys)
 
 
-def test_check_says_what_it_found_of_each_spec(run: Run) -> None:
+def test_check_says_what_it_found_of_each_spec(run: Runner) -> None:
     assert run("check", "good.vol") == (0, "good.vol: ok, 2 volumes, top top\n", "")
     status, out, error = run("check", "bad.vol", "missing.vol", "good.vol")
 
@@ -85,7 +78,7 @@ def test_check_says_what_it_found_of_each_spec(run: Run) -> None:
     ]
 
 
-def test_check_tells_warnings_and_goes_on(run: Run, tmp_path: Path) -> None:
+def test_check_tells_warnings_and_goes_on(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "w.vol").write_text(GOOD + "volume io\n  type performance/io-threads\n  subvolumes a\nend-volume\n")
     status, out, error = run("check", "w.vol")
 
@@ -103,7 +96,7 @@ def test_check_tells_warnings_and_goes_on(run: Run, tmp_path: Path) -> None:
         ("subvolumes a b c", ""),
     ],
 )
-def test_check_says_if_a_mirror_mirrors_nothing(run: Run, tmp_path: Path, line: str, warning: str) -> None:
+def test_check_says_if_a_mirror_mirrors_nothing(run: Runner, tmp_path: Path, line: str, warning: str) -> None:
     bricks = "".join(f"volume {name}\n  type storage/memory\nend-volume\n" for name in "abc")
     (tmp_path / "m.vol").write_text(f"{bricks}volume mirror\n  type cluster/afr\n  {line}\nend-volume\n")
     status, _, error = run("check", "m.vol")
@@ -113,7 +106,7 @@ def test_check_says_if_a_mirror_mirrors_nothing(run: Run, tmp_path: Path, line: 
     assert warning in error
 
 
-def test_check_touches_no_disk(run: Run, tmp_path: Path) -> None:
+def test_check_touches_no_disk(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "p.vol").write_text(f"volume p\n  type storage/posix\n  option directory {tmp_path}/none\nend-volume\n")
 
     assert run("check", "p.vol")[0] == 0
@@ -131,7 +124,7 @@ def test_check_touches_no_disk(run: Run, tmp_path: Path) -> None:
         ("../{folder}/one/not-there-yet", "lies inside"),
     ],
 )
-def test_check_finds_bricks_that_share_a_directory(second: str, how: str, run: Run, tmp_path: Path) -> None:
+def test_check_finds_bricks_that_share_a_directory(second: str, how: str, run: Runner, tmp_path: Path) -> None:
     (tmp_path / "one" / "inside").mkdir(parents=True)
     (tmp_path / "link").symlink_to("one")
     second = second.format(folder=tmp_path.name)
@@ -150,14 +143,14 @@ def test_check_finds_bricks_that_share_a_directory(second: str, how: str, run: R
     assert error.endswith("  hint: give each brick a directory of its own, beside the others\n")
 
 
-def test_check_takes_bricks_beside_each_other(run: Run, tmp_path: Path) -> None:
+def test_check_takes_bricks_beside_each_other(run: Runner, tmp_path: Path) -> None:
     bricks = [f"volume {name}\n type storage/posix\n option directory {name}\nend-volume\n" for name in ("a", "ab")]
     (tmp_path / "m.vol").write_text("".join(bricks) + "volume m\n type cluster/afr\n subvolumes a ab\nend-volume\n")
 
     assert run("check", "m.vol")[:2] == (0, "m.vol: ok, 3 volumes, top m\n")
 
 
-def test_check_takes_the_looser_dialect_and_another_top_when_told(run: Run, tmp_path: Path) -> None:
+def test_check_takes_the_looser_dialect_and_another_top_when_told(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "old.vol").write_text("volume m\n  option size-limit 1MB\n  type storage/memory\nend-volume\n")
 
     assert run("check", "old.vol")[0] == 1
@@ -166,7 +159,7 @@ def test_check_takes_the_looser_dialect_and_another_top_when_told(run: Run, tmp_
     assert "no volume 'b'" in run("check", "--top", "b", "good.vol")[2]
 
 
-def test_a_parameter_that_a_spec_does_not_have_is_a_warning(run: Run) -> None:
+def test_a_parameter_that_a_spec_does_not_have_is_a_warning(run: Runner) -> None:
     """A parameter that the spec does not use is a mistake of the person who gives it."""
     status, out, error = run("check", "--set", "dir=/mine", "good.vol")
 
@@ -174,7 +167,7 @@ def test_a_parameter_that_a_spec_does_not_have_is_a_warning(run: Run) -> None:
     assert error == "good.vol: warning: parameter dir: no ${dir} in this spec\n"
 
 
-def test_show_draws_every_form(run: Run) -> None:
+def test_show_draws_every_form(run: Runner) -> None:
     assert run("show", "good.vol")[1] == "top (debug/trace)\n└── a (storage/memory)\n"
     assert run("show", "--format", "mermaid", "good.vol")[1].startswith("graph TD\n")
     assert run("show", "--format", "dot", "good.vol")[1].startswith("digraph volume {\n")
@@ -183,7 +176,7 @@ def test_show_draws_every_form(run: Run) -> None:
     assert volspec.parse_yaml(run("show", "--format", "yaml", "good.vol")[1]) == parse(GOOD)
 
 
-def test_a_spec_that_is_shown_with_a_password_comes_with_a_warning(run: Run, tmp_path: Path) -> None:
+def test_a_spec_that_is_shown_with_a_password_comes_with_a_warning(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "s.vol").write_text(
         f"{GOOD}volume server\n  type protocol/server\n  option auth.login.top.allow anna\n"
         "  option auth.login.anna.password secret\n  subvolumes top\nend-volume\n"
@@ -193,7 +186,7 @@ def test_a_spec_that_is_shown_with_a_password_comes_with_a_warning(run: Run, tmp
     assert run("show", "--format", "vol", "good.vol")[2] == ""
 
 
-def test_check_finds_certificates_that_are_not_there(run: Run, tmp_path: Path) -> None:
+def test_check_finds_certificates_that_are_not_there(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "client.pem").write_text("")
     given = {"own-cert": "client.pem", "private-key": "client.pem", "ca-list": "authorty.pem"}
     options = "".join(f"  option transport.socket.ssl-{key} {tmp_path}/{file}\n" for key, file in given.items())
@@ -207,14 +200,14 @@ def test_check_finds_certificates_that_are_not_there(run: Run, tmp_path: Path) -
     assert f"there is no file {tmp_path}/authorty.pem on this machine: correct transport.socket.ssl-ca-list" in error
 
 
-def test_show_of_a_broken_spec_is_its_diagnosis(run: Run) -> None:
+def test_show_of_a_broken_spec_is_its_diagnosis(run: Runner) -> None:
     status, out, error = run("show", "bad.vol")
 
     assert (status, out) == (1, "")
     assert error.startswith("bad.vol:3:10: ")
 
 
-def test_explain_lists_all_types_and_tells_all_about_one(run: Run) -> None:
+def test_explain_lists_all_types_and_tells_all_about_one(run: Runner) -> None:
     status, listed, _ = run("explain")
     lines = listed.splitlines()
 
@@ -234,7 +227,7 @@ def test_explain_lists_all_types_and_tells_all_about_one(run: Run) -> None:
         assert part in told
 
 
-def test_a_type_is_explained_by_its_last_name_too(run: Run, tmp_path: Path) -> None:
+def test_a_type_is_explained_by_its_last_name_too(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "more.py").write_text(PLUGIN)
 
     assert run("explain", "afr") == run("explain", "cluster/afr")
@@ -246,7 +239,7 @@ def test_a_type_is_explained_by_its_last_name_too(run: Run, tmp_path: Path) -> N
     )
 
 
-def test_every_type_can_be_explained(run: Run) -> None:
+def test_every_type_can_be_explained(run: Runner) -> None:
     for line in run("explain")[1].splitlines()[1:]:
         name = line.split()[0]
         status, told, error = run("explain", name)
@@ -254,7 +247,7 @@ def test_every_type_can_be_explained(run: Run) -> None:
         assert "end-volume" in told, "an example"
 
 
-def test_an_unknown_type_has_a_nearest_one(run: Run) -> None:
+def test_an_unknown_type_has_a_nearest_one(run: Runner) -> None:
     assert run("explain", "storage/posx") == (
         2,
         "",
@@ -262,7 +255,7 @@ def test_an_unknown_type_has_a_nearest_one(run: Run) -> None:
     )
 
 
-def test_a_plugin_has_the_type_it_says_or_is_given_or_its_class_name(run: Run, tmp_path: Path) -> None:
+def test_a_plugin_has_the_type_it_says_or_is_given_or_its_class_name(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "my_plugin.py").write_text(PLUGIN)
 
     assert "Reads loudly." in run("explain", "--plugin", "my_plugin:LoudReader", "features/loud-reader")[1]
@@ -273,7 +266,7 @@ def test_a_plugin_has_the_type_it_says_or_is_given_or_its_class_name(run: Run, t
 
 
 @pytest.mark.parametrize("reference", ["my_plugin:NotOne", "my_plugin:Nothing", "nowhere:Class", "my_plugin", ":", ""])
-def test_a_plugin_that_is_none_is_a_wrong_command_line(run: Run, tmp_path: Path, reference: str) -> None:
+def test_a_plugin_that_is_none_is_a_wrong_command_line(run: Runner, tmp_path: Path, reference: str) -> None:
     (tmp_path / "my_plugin.py").write_text(PLUGIN)
     status, out, error = run("explain", "--plugin", reference)
 
@@ -290,7 +283,7 @@ def test_a_plugin_that_is_none_is_a_wrong_command_line(run: Run, tmp_path: Path,
         ("\nraise RuntimeError('first\\nsecond')", "cannot load broken:Broken: RuntimeError: first ("),
     ],
 )
-def test_a_plugin_that_breaks_is_one_line_that_says_where(run: Run, tmp_path: Path, text: str, told: str) -> None:
+def test_a_plugin_that_breaks_is_one_line_that_says_where(run: Runner, tmp_path: Path, text: str, told: str) -> None:
     (tmp_path / "broken.py").write_text(text)
     status, out, error = run("explain", "--plugin", "broken:Broken")
 
@@ -302,7 +295,7 @@ def test_a_plugin_that_breaks_is_one_line_that_says_where(run: Run, tmp_path: Pa
 @pytest.mark.parametrize(
     "arguments", [(), ("no-such-command",), ("check",), ("show", "--format", "png", "x"), ("demo", "--files", "1")]
 )
-def test_a_wrong_command_line_has_status_2(run: Run, arguments: tuple[str, ...]) -> None:
+def test_a_wrong_command_line_has_status_2(run: Runner, arguments: tuple[str, ...]) -> None:
     status, out, error = run(*arguments)
 
     assert (status, out) == (2, "")
@@ -311,17 +304,17 @@ def test_a_wrong_command_line_has_status_2(run: Run, arguments: tuple[str, ...])
     assert error.count("\n") == 1
 
 
-def test_the_version_is_told(run: Run) -> None:
+def test_the_version_is_told(run: Runner) -> None:
     assert run("--version") == (0, f"volgraph {__version__}\n", "")
 
 
-def test_names_are_not_broken_at_their_hyphens(run: Run) -> None:
+def test_names_are_not_broken_at_their_hyphens(run: Runner) -> None:
     told = run("explain", "cluster/afr")[1]
 
     assert not [line for line in told.splitlines() if line.startswith(" " * 12) and line.endswith("-")]
 
 
-def test_help_has_status_0_and_says_what_every_command_does(run: Run) -> None:
+def test_help_has_status_0_and_says_what_every_command_does(run: Runner) -> None:
     status, out, _ = run("--help")
 
     assert status == 0

@@ -7,30 +7,23 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.support.commands import Runner, runner, shell
 from tests.support.paths import ROOT
 from volgraph import HealItem, HealReport, Volume
-from volgraph.command import main
 from volgraph.commands.files import when
 from volgraph.commands.heal_progress import NowAndThen, ProgressLine
 from volgraph.graph import ROOT_GFID
 from volgraph.status import HealProgress
 
-Run = Callable[..., tuple[int, str, str]]
-
 
 @pytest.fixture
-def run(mirror_folder: Path, capsys: pytest.CaptureFixture[str]) -> Run:
-    def call(command: str, *arguments: str) -> tuple[int, str, str]:
-        status = main([command, "--set", f"dir={mirror_folder}", *arguments])
-        return status, *capsys.readouterr()
-
-    return call
+def run(mirror_folder: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
+    return runner(capsys, "--set", f"dir={mirror_folder}")
 
 
 def put(folder: Path, files: dict[str, str]) -> None:
@@ -50,16 +43,7 @@ def state(folder: Path) -> dict[str, tuple[int, int]]:
     return found
 
 
-def typed(line: str, folder: Path) -> str:
-    """What a command prints that is pasted into a shell."""
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    environment = {**os.environ, "PATH": path, "PYTHONPATH": str(ROOT)}
-    done = subprocess.run(["bash", "-c", line], cwd=folder, env=environment, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
-
-
-def test_info_changes_nothing_and_heals_nothing(run: Run, tmp_path: Path) -> None:
+def test_info_changes_nothing_and_heals_nothing(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"text": "first", "a/d/x": "on a", "b/d/x": "another on b", "a/e/x": "a file", "b/e/x/y": "not one"})
     assert run("heal", "--verify", "m.vol")[0] == 1
     (tmp_path / "b").rename(tmp_path / "away")
@@ -78,20 +62,20 @@ def test_info_changes_nothing_and_heals_nothing(run: Run, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("name", ['it\'s $HOME; "x"', "two\nlines \\ `id`", "ümlaut", "-r"])
-def test_the_commands_that_are_printed_can_be_typed_as_they_are(run: Run, tmp_path: Path, name: str) -> None:
+def test_the_commands_that_are_printed_can_be_typed_as_they_are(run: Runner, tmp_path: Path, name: str) -> None:
     put(tmp_path, {f"a/photos/{name}": "on a", f"b/photos/{name}": "another on b"})
     _, out, _ = run("heal", "--verify", "m.vol")
     (keep_a, keep_b) = re.findall(r"^    [ab] .*?(volgraph heal .*)$", out, re.MULTILINE)
     (read_a,) = re.findall(r"^To read a version first: (volgraph cp .*)$", out, re.MULTILINE)
-    typed(read_a, tmp_path)
-    typed(keep_b, tmp_path)
+    shell(read_a, tmp_path)
+    shell(keep_b, tmp_path)
 
     assert (tmp_path / "HERE").read_text() == "on a"
     assert (tmp_path / "a/photos" / name).read_text() == "another on b"
     assert "source=a" in keep_a
 
 
-def test_attributes_that_differ_alike_in_one_directory_are_one_line(run: Run, tmp_path: Path) -> None:
+def test_attributes_that_differ_alike_in_one_directory_are_one_line(run: Runner, tmp_path: Path) -> None:
     """And one directory in which a name is a file here and a directory there hides nothing of the others."""
     put(tmp_path, {f"{copy}/photos/{number}": "equal" for copy in "ab" for number in range(3)})
     put(tmp_path, {"a/photos/x": "a file", "b/photos/x/y": "in a directory", "a/z/one": "equal", "b/z/one": "equal"})
@@ -115,7 +99,7 @@ def test_attributes_that_differ_alike_in_one_directory_are_one_line(run: Run, tm
 
 
 def test_what_differs_in_extended_attributes_or_at_the_top_is_ended_by_the_printed_command(
-    run: Run, tmp_path: Path
+    run: Runner, tmp_path: Path
 ) -> None:
     put(tmp_path, {"d/x": "equal"})
     run("cp", "-r", "d", "m.vol:/")
@@ -135,7 +119,7 @@ def test_what_differs_in_extended_attributes_or_at_the_top_is_ended_by_the_print
     assert os.getxattr(tmp_path / "b/d/x", "user.colour") == b"red"
 
 
-def test_each_name_in_conflict_is_listed(run: Run, tmp_path: Path) -> None:
+def test_each_name_in_conflict_is_listed(run: Runner, tmp_path: Path) -> None:
     names = [f"/photos/{number}" for number in range(7)]
     put(tmp_path, {f"{copy}{name}": f"on {copy}" for copy in "ab" for name in names})
     _, out, _ = run("heal", "--verify", "m.vol")
@@ -143,7 +127,7 @@ def test_each_name_in_conflict_is_listed(run: Run, tmp_path: Path) -> None:
     assert [line.strip() for line in out.splitlines() if line.startswith("    /photos/")] == names
 
 
-def test_what_a_heal_removes_is_listed(run: Run, tmp_path: Path) -> None:
+def test_what_a_heal_removes_is_listed(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"2020/01/x": "x", "2020/01/y": "y", "new": "new"})
     assert run("cp", "-r", "2020", "new", "m.vol:/")[0] == 0
     (tmp_path / "b").rename(tmp_path / "away")
@@ -159,7 +143,7 @@ def test_what_a_heal_removes_is_listed(run: Run, tmp_path: Path) -> None:
     assert out.endswith(" 0 failed, 3 removed\n")
 
 
-def test_what_comes_back_from_an_old_disk_is_listed(run: Run, tmp_path: Path) -> None:
+def test_what_comes_back_from_an_old_disk_is_listed(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"trip/x": "x", "y": "y", "z": "z"})
     run("cp", "-r", "trip", "y", "m.vol:/")
     subprocess.run(["cp", "-a", "b", "backup"], cwd=tmp_path, check=True)
@@ -174,7 +158,7 @@ def test_what_comes_back_from_an_old_disk_is_listed(run: Run, tmp_path: Path) ->
     assert back == ["/trip  from b", "/trip/x  from b", "/y  from b"]
 
 
-def test_many_names_that_come_back_are_counted_by_folder(run: Run, tmp_path: Path) -> None:
+def test_many_names_that_come_back_are_counted_by_folder(run: Runner, tmp_path: Path) -> None:
     names = [f"{number:02}" for number in range(23)]
     put(tmp_path, {f"trip/{name}": name for name in names})
     run("cp", "-r", "trip", "m.vol:/")
@@ -189,7 +173,7 @@ def test_many_names_that_come_back_are_counted_by_folder(run: Run, tmp_path: Pat
     assert out.endswith(" 0 failed, 23 came back\n")
 
 
-def test_versions_that_were_kept_are_listed_and_removed(run: Run, tmp_path: Path) -> None:
+def test_versions_that_were_kept_are_listed_and_removed(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"tree/x.txt": "old", "tree/x": "old", "tree/x.conflict-of-interest.txt": "a name like any other"})
     assert run("cp", "-r", "tree", "m.vol:/")[0] == 0
     (tmp_path / "b").rename(tmp_path / "away")
@@ -208,17 +192,17 @@ def test_versions_that_were_kept_are_listed_and_removed(run: Run, tmp_path: Path
     assert (status, count) == (0, "2 kept")
     assert re.fullmatch(f"kept         /tree/x.conflict-b-{day}  11 bytes, newer than its file  .*", one)
     assert re.fullmatch(f"kept         /tree/x.conflict-b-{day}.txt  11 bytes, newer than its file  .*", two)
-    typed(take_one.removeprefix("To take one in place of its file: "), tmp_path)
+    shell(take_one.removeprefix("To take one in place of its file: "), tmp_path)
     assert (tmp_path / "a/tree/x").read_text() == "by a person"
     assert (tmp_path / "a/tree/x.txt").read_text() == "today's"
-    assert typed(remove_one.removeprefix("To remove one: ").replace(" rm ", " rm -f "), tmp_path) == ""
+    assert shell(remove_one.removeprefix("To remove one: ").replace(" rm ", " rm -f "), tmp_path) == ""
     last = remove_all.removeprefix("To remove them all, 2 of them newer than the file: ")
-    assert "1 discarded" in typed(last, tmp_path)
+    assert "1 discarded" in shell(last, tmp_path)
     assert run("heal", "--versions", "m.vol")[1] == "0 kept\n"
     assert sorted(os.listdir(tmp_path / "a/tree")) == ["x", "x.conflict-of-interest.txt", "x.txt"]
 
 
-def test_a_version_without_a_file_is_said_to_be_perhaps_the_only_copy(run: Run, tmp_path: Path) -> None:
+def test_a_version_without_a_file_is_said_to_be_perhaps_the_only_copy(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"x.conflict-b-2025-12-31": "work"})
     assert run("cp", "x.conflict-b-2025-12-31", "m.vol:/")[0] == 0
     only = "there is no file /x, so this may be the only copy"
@@ -232,14 +216,14 @@ def test_a_version_without_a_file_is_said_to_be_perhaps_the_only_copy(run: Run, 
     assert discarded.startswith("discarded    /x.conflict-b-2025-12-31  4 bytes")
 
 
-def test_a_file_in_conflict_is_not_said_to_be_missing_beside_its_version(run: Run, tmp_path: Path) -> None:
+def test_a_file_in_conflict_is_not_said_to_be_missing_beside_its_version(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {f"{copy}/x.conflict-b-2025-12-31": "work" for copy in "ab"} | {"a/x": "a file", "b/x/y": "not one"})
     run("heal", "--verify", "m.vol")
 
     assert "4 bytes, its file cannot be read (Input/output error)  " in run("heal", "--versions", "m.vol")[1]
 
 
-def test_a_command_that_decides_more_than_its_line_says_so(run: Run, tmp_path: Path) -> None:
+def test_a_command_that_decides_more_than_its_line_says_so(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {f"{copy}/photos/{number}": f"on {copy}" for copy in "ab" for number in range(6)})
     put(tmp_path, {f"{copy}/photos/old/x": f"on {copy}" for copy in "ab"})
     _, out, _ = run("heal", "--verify", "m.vol")
@@ -271,20 +255,22 @@ def test_a_command_that_decides_more_than_its_line_says_so(run: Run, tmp_path: P
         (("--join",), "heal --join: say with --accept which disk's files are to be joined"),
     ],
 )
-def test_what_cannot_be_done_is_one_line_that_says_what_to_write(run: Run, given: tuple[str, ...], told: str) -> None:
+def test_what_cannot_be_done_is_one_line_that_says_what_to_write(
+    run: Runner, given: tuple[str, ...], told: str
+) -> None:
     status, out, error = run("heal", *given, "m.vol")
 
     assert status in (1, 2)
     assert (out, error) == ("", f"volgraph: {told}\n")
 
 
-def test_a_path_that_is_not_there_is_no_clean_bill(run: Run) -> None:
+def test_a_path_that_is_not_there_is_no_clean_bill(run: Runner) -> None:
     for given in ((), ("--info",)):
         assert run("heal", *given, "m.vol:/none") == (1, "", "volgraph: m.vol:/none: No such file or directory\n")
 
 
 def test_a_terminal_shows_the_progress_of_a_heal(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    run: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("volgraph.commands.screen.watched", lambda: True)
     monkeypatch.setenv("FORCE_COLOR", "1")
@@ -295,7 +281,7 @@ def test_a_terminal_shows_the_progress_of_a_heal(
     assert "m.vol:/: comparing all copies: 2 healed" in error
 
 
-def test_each_healed_object_is_printed_once(run: Run, tmp_path: Path) -> None:
+def test_each_healed_object_is_printed_once(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/x": "text", "a/d/y": "text"})
     status, out, _ = run("heal", "--verify", "m.vol")
     *healed, counts = out.splitlines()
@@ -308,7 +294,7 @@ def test_each_healed_object_is_printed_once(run: Run, tmp_path: Path) -> None:
 # --- cp --copy -------------------------------------------------------------------------------------------------------
 
 
-def test_one_copy_is_read_where_the_volume_cannot_be(run: Run, tmp_path: Path) -> None:
+def test_one_copy_is_read_where_the_volume_cannot_be(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/x": "on a", "b/x": "another on b", "a/y": "a file", "b/y/z": "in a directory"})
     run("heal", "--verify", "m.vol")
     refused = run("cp", "m.vol:/x", "whole")
@@ -331,7 +317,7 @@ def _made(folder: Path) -> Path:
     return folder
 
 
-def test_a_copy_that_cannot_be_read_alone_is_refused_in_one_line(run: Run, tmp_path: Path) -> None:
+def test_a_copy_that_cannot_be_read_alone_is_refused_in_one_line(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/x": "text", "local": "text"})
     for places, told in (
         (
@@ -353,7 +339,7 @@ def test_a_copy_that_cannot_be_read_alone_is_refused_in_one_line(run: Run, tmp_p
     assert error.startswith(f"volgraph: {tmp_path}/b: No such file or directory (option directory of volume b, line ")
 
 
-def test_a_copy_whose_disk_is_dead_is_forgotten(run: Run, tmp_path: Path) -> None:
+def test_a_copy_whose_disk_is_dead_is_forgotten(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"text": "first"})
     assert run("cp", "text", "m.vol:/x")[0] == 0
     (tmp_path / "b").rename(tmp_path / "dead")
@@ -371,7 +357,7 @@ def test_a_copy_whose_disk_is_dead_is_forgotten(run: Run, tmp_path: Path) -> Non
     assert "copy b is away (it was forgotten: leave it out of m.vol)" in run("status", "m.vol")[1]
 
 
-def test_a_copy_of_a_directory_that_was_broken_off_is_finished_in_its_place(run: Run, tmp_path: Path) -> None:
+def test_a_copy_of_a_directory_that_was_broken_off_is_finished_in_its_place(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"src/one": "1", "src/d/two": "2"})
     assert run("mkdir", "m.vol:/src")[0] == 0
     assert run("cp", "src/one", "m.vol:/src/one")[0] == 0
@@ -379,7 +365,7 @@ def test_a_copy_of_a_directory_that_was_broken_off_is_finished_in_its_place(run:
     assert sorted(run("ls", "m.vol:/src")[1].split()) == ["d", "one"]
 
 
-def test_the_only_copy_with_files_is_not_forgotten_by_mistake(run: Run, tmp_path: Path) -> None:
+def test_the_only_copy_with_files_is_not_forgotten_by_mistake(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/beach.jpg": "beach"})
     assert "b is empty" in run("status", "m.vol")[1]
     (tmp_path / "a").rename(tmp_path / "away")
@@ -392,7 +378,7 @@ def test_the_only_copy_with_files_is_not_forgotten_by_mistake(run: Run, tmp_path
     assert (tmp_path / "b/beach.jpg").read_text() == "beach"
 
 
-def test_what_is_not_whole_elsewhere_is_listed_before_a_copy_is_forgotten(run: Run, tmp_path: Path) -> None:
+def test_what_is_not_whole_elsewhere_is_listed_before_a_copy_is_forgotten(run: Runner, tmp_path: Path) -> None:
     """A full disk has only a part of a file, as has one whose heal was broken off."""
     put(tmp_path, {"text": "first", "longer": "the second"})
     for name in ("whole", "part"):
@@ -410,14 +396,14 @@ def test_what_is_not_whole_elsewhere_is_listed_before_a_copy_is_forgotten(run: R
     assert (status, "a is forgotten" in out, "incomplete   /part\n" in out) == (0, True, True)
 
 
-def test_a_copy_that_takes_part_is_not_forgotten(run: Run, tmp_path: Path) -> None:
+def test_a_copy_that_takes_part_is_not_forgotten(run: Runner, tmp_path: Path) -> None:
     for name, why in (("b", "b is up and takes part"), ("c", "no cluster/afr has a copy 'c': write one of a, b")):
         status, out, error = run("heal", "--forget", name, "m.vol")
         assert (status, out) == (1, "")
         assert why in error
 
 
-def test_a_copy_that_is_only_away_is_not_to_be_forgotten_lightly(run: Run, tmp_path: Path) -> None:
+def test_a_copy_that_is_only_away_is_not_to_be_forgotten_lightly(run: Runner, tmp_path: Path) -> None:
     """The command that the refusal names would leave newer files behind: it says so, and how old the others are."""
     put(tmp_path, {"text": "first"})
     (tmp_path / "c").mkdir()
@@ -437,7 +423,7 @@ def test_a_copy_that_is_only_away_is_not_to_be_forgotten_lightly(run: Run, tmp_p
     )
 
 
-def test_all_that_is_healed_counts_and_is_listed(run: Run, tmp_path: Path) -> None:
+def test_all_that_is_healed_counts_and_is_listed(run: Runner, tmp_path: Path) -> None:
     """No healer in the background gets there first."""
     names = [f"{number:02}" for number in range(60)]
     put(tmp_path, {f"tree/{name}": name for name in names})
@@ -472,7 +458,7 @@ def test_all_that_is_healed_counts_and_is_listed(run: Run, tmp_path: Path) -> No
     ],
 )
 def test_a_heal_that_finds_no_room_names_the_full_copy(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, full: str, why: str
+    run: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, full: str, why: str
 ) -> None:
     async def no_room(*arguments: Any, **options: Any) -> HealReport:
         return HealReport(failed=[HealItem(ROOT_GFID, ("b",), ("a",), why, b"/x")])
@@ -489,7 +475,7 @@ def test_a_heal_that_finds_no_room_names_the_full_copy(
 # --- how fast, and for programs --------------------------------------------------------------------------------------
 
 
-def test_a_heal_keeps_its_rate(run: Run, tmp_path: Path) -> None:
+def test_a_heal_keeps_its_rate(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/long": "x" * (3 << 20)})
     began = time.monotonic()
     status, _, _ = run("heal", "--verify", "--rate", "2MB", "m.vol")
@@ -502,7 +488,7 @@ def test_a_heal_keeps_its_rate(run: Run, tmp_path: Path) -> None:
     assert run("heal", "--rate", "0", "m.vol")[0] == 2
 
 
-def test_a_program_gets_the_report_as_json(run: Run, tmp_path: Path) -> None:
+def test_a_program_gets_the_report_as_json(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/x": "text", "a/y": "one", "b/y": "two"})
     status, out, _ = run("heal", "--verify", "--format", "json", "m.vol")
     report = json.loads(out)
@@ -539,7 +525,7 @@ def test_the_progress_line_tells_the_speed_and_the_time_left() -> None:
 
 
 @pytest.mark.parametrize(("kind", "what", "status"), [("afr", "copy", 0), ("distribute", "part", 1)])
-def test_a_heal_names_what_is_away(run: Run, tmp_path: Path, kind: str, what: str, status: int) -> None:
+def test_a_heal_names_what_is_away(run: Runner, tmp_path: Path, kind: str, what: str, status: int) -> None:
     names = ("one", "two", "three")
     bricks = "".join(
         f"volume {name}\n type storage/posix\n option directory {tmp_path / name}\nend-volume\n" for name in names
@@ -573,7 +559,7 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-def test_a_fault_of_the_healer_is_a_line_and_a_status_and_no_traceback(run: Run, mirror_folder: Path) -> None:
+def test_a_fault_of_the_healer_is_a_line_and_a_status_and_no_traceback(run: Runner, mirror_folder: Path) -> None:
     run("mkdir", "m.vol:/d")
     (mirror_folder / "b").rename(mirror_folder / "away")
     (mirror_folder / "text").write_text("x" * 100_000)
@@ -589,29 +575,29 @@ def test_a_fault_of_the_healer_is_a_line_and_a_status_and_no_traceback(run: Run,
     assert run("heal", "m.vol")[0] == 0
 
 
-def test_status_calls_different_objects_of_one_name_a_conflict(run: Run, tmp_path: Path) -> None:
+def test_status_calls_different_objects_of_one_name_a_conflict(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/d/f": "a file", "b/d/f/inside": "a folder"})
     assert "1 in conflict" in run("heal", "--verify", "m.vol")[1]
     assert run("status", "m.vol")[1].startswith("1 conflict\n")
 
 
-def test_a_directory_that_was_kept_beside_is_no_mere_version(run: Run, tmp_path: Path) -> None:
+def test_a_directory_that_was_kept_beside_is_no_mere_version(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/trip/old": "old", "b/trip/old": "old", "a/trip.conflict-b-2025-12-31/new": "only here"})
     assert run("heal", "--verify", "m.vol")[0] == 0
 
     *_, keep, _, remove_all = run("heal", "--versions", "m.vol")[1].splitlines()
-    typed(keep.partition("give it a name of its own: ")[2], tmp_path)
+    shell(keep.partition("give it a name of its own: ")[2], tmp_path)
 
     assert remove_all.startswith("To remove them all, directories too: ")
     assert (tmp_path / "b/trip-2/new").read_text() == "only here"
 
 
 @pytest.mark.parametrize(("name", "own"), [("trip", "trip-3"), ("_city=Oslo", "_city=Oslo-3")])
-def test_its_own_name_is_free_and_no_part_of_a_table(run: Run, tmp_path: Path, name: str, own: str) -> None:
+def test_its_own_name_is_free_and_no_part_of_a_table(run: Runner, tmp_path: Path, name: str, own: str) -> None:
     put(tmp_path, {f"a/{name}-2/other": "other", f"a/{name}.conflict-b-2025-12-31/new": "only here"})
     assert run("heal", "--verify", "m.vol")[0] == 0
 
     *_, keep, _, _ = run("heal", "--versions", "m.vol")[1].splitlines()
-    typed(keep.partition("give it a name of its own: ")[2], tmp_path)
+    shell(keep.partition("give it a name of its own: ")[2], tmp_path)
 
     assert (tmp_path / "b" / own / "new").read_text() == "only here"

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-from collections.abc import Callable
 from pathlib import Path
 from shutil import rmtree
 
 import pytest
 
 import volgraph
+from tests.support.commands import Runner, command_process, runner
+from tests.support.waiting import wait_until
 from volgraph.command import main
 
 DISKS = ("a", "b", "names")
 BRICKS = "".join(f"volume {name}\n  type storage/posix\n  option directory {name}\nend-volume\n" for name in DISKS)
 POOL = "volume pool\n  type cluster/unify\n  option namespace names\n  subvolumes {}\nend-volume\n"
-
-Run = Callable[..., tuple[int, str, str]]
 
 
 @pytest.fixture
@@ -34,16 +31,12 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
-def run(folder: Path, capsys: pytest.CaptureFixture[str]) -> Run:
+def run(folder: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
     capsys.readouterr()
-
-    def call(*words: str) -> tuple[int, str, str]:
-        return main(words), *capsys.readouterr()
-
-    return call
+    return runner(capsys)
 
 
-def test_a_disk_is_emptied_left_out_and_taken_in_again(run: Run, folder: Path) -> None:
+def test_a_disk_is_emptied_left_out_and_taken_in_again(run: Runner, folder: Path) -> None:
     status, out, error = run("drain", "pool.vol", "b")
     assert (status, error) == (0, "")
     assert out.splitlines() == [
@@ -61,7 +54,7 @@ def test_a_disk_is_emptied_left_out_and_taken_in_again(run: Run, folder: Path) -
     assert run("balance", "pool.vol") == (0, f"moved 0 files, 0 B\n{why}\n", "")
 
 
-def test_a_disk_that_had_no_files_when_the_names_were_built_may_not_be_mounted(run: Run, folder: Path) -> None:
+def test_a_disk_that_had_no_files_when_the_names_were_built_may_not_be_mounted(run: Runner, folder: Path) -> None:
     for name in ("a", "b", "names"):
         rmtree(folder / name)
         (folder / name).mkdir()
@@ -77,7 +70,7 @@ def test_a_disk_that_had_no_files_when_the_names_were_built_may_not_be_mounted(r
     ]
 
 
-def test_what_stays_is_named_with_the_reason(run: Run, folder: Path) -> None:
+def test_what_stays_is_named_with_the_reason(run: Runner, folder: Path) -> None:
     (folder / "b/by-hand").write_text("")
     status, out, _ = run("drain", "pool.vol", "b")
     assert status == 1
@@ -85,7 +78,7 @@ def test_what_stays_is_named_with_the_reason(run: Run, folder: Path) -> None:
     assert out.endswith("b is not empty. To go on: volgraph drain pool.vol b\n")
 
 
-def test_wrong_names_are_told_with_the_right_ones(run: Run, folder: Path) -> None:
+def test_wrong_names_are_told_with_the_right_ones(run: Runner, folder: Path) -> None:
     status, _, error = run("drain", "pool.vol", "c")
     assert (status, error) == (1, "volgraph: no cluster/unify has a child 'c': write one of a, b\n")
     (folder / "disk.vol").write_text(BRICKS)
@@ -93,7 +86,7 @@ def test_wrong_names_are_told_with_the_right_ones(run: Run, folder: Path) -> Non
         assert "has no cluster/unify" in run(*words)[2]
 
 
-def test_a_dead_disk_is_forgotten_and_its_files_can_be_removed(run: Run, folder: Path) -> None:
+def test_a_dead_disk_is_forgotten_and_its_files_can_be_removed(run: Runner, folder: Path) -> None:
     assert "b is up: to take it out, empty it with drain" in run("heal", "--forget", "b", "pool.vol")[2]
     (folder / "b").rename(folder / "dead")
     status, out, _ = run("heal", "--forget", "b", "pool.vol")
@@ -109,10 +102,10 @@ def test_a_dead_disk_is_forgotten_and_its_files_can_be_removed(run: Run, folder:
 
 def beside(*words: str) -> str:
     """What a command prints in a process of its own."""
-    return subprocess.run([sys.executable, "-m", "volgraph", *words], capture_output=True, text=True).stdout
+    return command_process(*words).stdout
 
 
-def test_a_disk_of_a_unify_is_ejected_while_a_program_goes_on(run: Run, folder: Path) -> None:
+def test_a_disk_of_a_unify_is_ejected_while_a_program_goes_on(run: Runner, folder: Path) -> None:
     with volgraph.connect_sync("pool.vol") as vol:
         assert beside("eject", "pool.vol", "b").startswith("b may be unplugged now")
         vol.write_text("/d/new", "new")
@@ -121,9 +114,9 @@ def test_a_disk_of_a_unify_is_ejected_while_a_program_goes_on(run: Run, folder: 
     assert run("cat", "pool.vol:/d/x")[:2] == (0, "X")
 
 
-def test_status_says_what_to_type_if_the_names_are_lost_under_a_program(run: Run, folder: Path) -> None:
+def test_status_says_what_to_type_if_the_names_are_lost_under_a_program(run: Runner, folder: Path) -> None:
     with volgraph.connect_sync("pool.vol") as vol:
         assert vol.listdir("/") == ["d"]
         rmtree(folder / "names")
         (folder / "names").mkdir()
-        assert any("volgraph heal --adopt pool.vol" in beside("status", "pool.vol") for _ in range(5))
+        wait_until(lambda: "volgraph heal --adopt pool.vol" in beside("status", "pool.vol"), "the hint")

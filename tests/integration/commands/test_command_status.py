@@ -7,18 +7,19 @@ import shutil
 import socket
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 
+import anyio
 import attrs
 import pytest
 
 import volgraph
+from tests.support.commands import Runner, runner
 from tests.support.status_picture import PICTURE, drawn
+from tests.support.waiting import HANG_SECONDS
 from volgraph import NodeStatus, Volume
-from volgraph.command import main
 from volgraph.commands.health_lines import line_of
 from volgraph.health import judged
 from volgraph.probing import SUSPECT_KEY
@@ -26,22 +27,15 @@ from volgraph.shell_words import SpecWords
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.units import human
 
-Run = Callable[..., tuple[int, str, str]]
-
-
 NEW = "volgraph: m.vol: a new mirror begins: if yours is not new, mount its disks first\n"
 
 
 @pytest.fixture
-def run(mirror_folder: Path, capsys: pytest.CaptureFixture[str]) -> Run:
-    def call(command: str, *arguments: str) -> tuple[int, str, str]:
-        status = main([command, "--set", f"dir={mirror_folder}", *arguments])
-        return status, *capsys.readouterr()
-
-    return call
+def run(mirror_folder: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
+    return runner(capsys, "--set", f"dir={mirror_folder}")
 
 
-def told(run: Run) -> dict[str, dict[str, Any]]:
+def told(run: Runner) -> dict[str, dict[str, Any]]:
     """The JSON status: every node by its name."""
     nodes, todo = {}, [json.loads(run("status", "--format", "json", "m.vol")[1])]
     while todo:
@@ -59,7 +53,7 @@ def tree(out: str) -> list[str]:
 # --- status ----------------------------------------------------------------------------------------------------------
 
 
-def test_status_shows_state_latency_and_room_of_each_brick(run: Run, tmp_path: Path) -> None:
+def test_status_shows_state_latency_and_room_of_each_brick(run: Runner, tmp_path: Path) -> None:
     status, out, error = run("status", "m.vol")
     top, a, b = tree(out)
     nodes = told(run)
@@ -78,7 +72,7 @@ def test_status_shows_state_latency_and_room_of_each_brick(run: Run, tmp_path: P
         assert 0 < nodes[name]["free"] <= nodes[name]["size"]
 
 
-def test_status_says_which_brick_is_down_and_why_and_what_it_has_missed(run: Run, tmp_path: Path) -> None:
+def test_status_says_which_brick_is_down_and_why_and_what_it_has_missed(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "m.vol:/d")
     (tmp_path / "b").rename(tmp_path / "away")
     run("mkdir", "m.vol:/e")
@@ -96,7 +90,7 @@ def test_status_says_which_brick_is_down_and_why_and_what_it_has_missed(run: Run
     assert run("status", "m.vol")[0] == 1
 
 
-def test_status_says_which_copy_is_behind(run: Run, tmp_path: Path) -> None:
+def test_status_says_which_copy_is_behind(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "m.vol:/d")
     (tmp_path / "b").rename(tmp_path / "away")
     run("mkdir", "m.vol:/e")
@@ -110,7 +104,7 @@ def test_status_says_which_copy_is_behind(run: Run, tmp_path: Path) -> None:
     assert b.startswith(f"└── b (storage/posix) up, misses {nodes['mirror']['pending']}, ")
 
 
-def test_status_says_what_a_mirror_waits_for_at_first_use(run: Run, tmp_path: Path) -> None:
+def test_status_says_what_a_mirror_waits_for_at_first_use(run: Runner, tmp_path: Path) -> None:
     """A server that takes the connection, and says nothing."""
     (tmp_path / "m.vol").write_text(
         "volume a\n  type storage/posix\n  option directory ${dir}/a\nend-volume\n"
@@ -132,7 +126,7 @@ def test_status_says_what_a_mirror_waits_for_at_first_use(run: Run, tmp_path: Pa
     assert error == f"volgraph: mirror is not up: far: no answer in 0.3 s ({hangs}); mirror: {why}\n"
 
 
-def test_status_names_each_server_that_is_down_though_all_are_on_one_host(run: Run, tmp_path: Path) -> None:
+def test_status_names_each_server_that_is_down_though_all_are_on_one_host(run: Runner, tmp_path: Path) -> None:
     with socket.socket() as one, socket.socket() as two:  # nobody listens there, and nobody else gets these ports
         servers = {}
         for name, taken in (("one", one), ("two", two)):
@@ -153,7 +147,7 @@ def test_status_names_each_server_that_is_down_though_all_are_on_one_host(run: R
         assert f"{name} (127.0.0.1:{port})" in out.splitlines()[0]
 
 
-def test_a_full_directory_beside_an_empty_one_is_told_with_what_to_do(run: Run, tmp_path: Path) -> None:
+def test_a_full_directory_beside_an_empty_one_is_told_with_what_to_do(run: Runner, tmp_path: Path) -> None:
     """The first listing records it."""
     (tmp_path / "a/photos").mkdir()
     hint = "b is empty and a is not: heal --accept b fills it"
@@ -167,7 +161,7 @@ def test_a_full_directory_beside_an_empty_one_is_told_with_what_to_do(run: Run, 
     assert (tmp_path / "b/photos").is_dir()
 
 
-def test_a_copy_that_was_restored_from_a_backup_is_named_with_what_to_do(run: Run, tmp_path: Path) -> None:
+def test_a_copy_that_was_restored_from_a_backup_is_named_with_what_to_do(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "new").write_text("last week")
     assert run("cp", "new", "m.vol:/f")[0] == 0
     subprocess.run(["cp", "-a", "b", "backup"], check=True)
@@ -187,7 +181,7 @@ def test_a_copy_that_was_restored_from_a_backup_is_named_with_what_to_do(run: Ru
     assert tree(run("status", "m.vol")[1])[0] == "mirror (cluster/afr) up, 0 to be healed"
 
 
-def test_an_empty_mirror_and_one_that_is_to_be_healed_get_no_such_advice(run: Run, tmp_path: Path) -> None:
+def test_an_empty_mirror_and_one_that_is_to_be_healed_get_no_such_advice(run: Runner, tmp_path: Path) -> None:
     assert run("ls", "m.vol") == (0, "", NEW)
     assert run("ls", "m.vol") == (0, "", "")
     (tmp_path / "b").rename(tmp_path / "away")
@@ -224,8 +218,6 @@ async def test_a_brick_that_is_suspect_or_full_says_so_here_and_behind_a_server(
 @pytest.mark.both_loops
 @pytest.mark.anyio
 async def test_a_silent_brick_delays_no_other_answer(anyio_backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    import anyio
-
     monkeypatch.setattr("volgraph.probing.PROBE_SECONDS", 0.05)
     slow, quick = Memory("slow"), Memory("quick")
 
@@ -234,7 +226,7 @@ async def test_a_silent_brick_delays_no_other_answer(anyio_backend: str, monkeyp
 
     async with volgraph.open(Afr("mirror", (slow, quick))) as vol:
         slow.lookup = never  # type: ignore[method-assign, assignment]
-        with anyio.fail_after(5):
+        with anyio.fail_after(HANG_SECONDS):
             probed = await vol.probe()
         del slow.lookup
 
@@ -266,7 +258,7 @@ def test_sizes_are_told_as_people_read_them() -> None:
 # --- df --------------------------------------------------------------------------------------------------------------
 
 
-def test_df_tells_the_room_of_volumes_for_people_and_for_programs(run: Run, tmp_path: Path) -> None:
+def test_df_tells_the_room_of_volumes_for_people_and_for_programs(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "small.vol").write_text("volume m\n  type storage/memory\n  option size-limit 64MB\nend-volume\n")
     status, out, error = run("df", "m.vol", "small.vol:/")
     _, as_json, _ = run("df", "--format", "json", "m.vol", "small.vol")
@@ -286,7 +278,7 @@ def test_df_tells_the_room_of_volumes_for_people_and_for_programs(run: Run, tmp_
 # --- tree ------------------------------------------------------------------------------------------------------------
 
 
-def test_tree_draws_names_in_order_with_links_and_counts(run: Run, tmp_path: Path) -> None:
+def test_tree_draws_names_in_order_with_links_and_counts(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "-p", "m.vol:/b/deep/er", "m.vol:/a")
     (tmp_path / "f").write_text("x")
     os.symlink("../f", tmp_path / "link")
@@ -328,7 +320,7 @@ async def test_the_health_of_a_real_brick_is_told(tmp_path: Path, anyio_backend:
 # --- status for cron, and for those who watch -------------------------------------------------------------------------
 
 
-def test_check_prints_nothing_if_all_is_well_and_else_the_verdict(run: Run, tmp_path: Path) -> None:
+def test_check_prints_nothing_if_all_is_well_and_else_the_verdict(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "m.vol:/d")
     well = run("status", "--check", "m.vol")
     (tmp_path / "b").rename(tmp_path / "away")
@@ -347,7 +339,7 @@ def test_check_prints_nothing_if_all_is_well_and_else_the_verdict(run: Run, tmp_
 
 
 def test_the_warning_of_newer_files_ends_when_a_person_writes_without_the_copy_that_is_away(
-    run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    run: Runner, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A disk is dead, and each command would repeat it."""
     run("mkdir", "m.vol:/d")
@@ -362,7 +354,7 @@ def test_the_warning_of_newer_files_ends_when_a_person_writes_without_the_copy_t
 
 
 def test_a_copy_that_is_empty_beside_a_full_one_says_so_also_when_it_is_alone(
-    run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    run: Runner, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "a/beach.jpg").write_text("beach")
     assert "b is empty and a is not" in run("status", "m.vol")[1]
@@ -374,7 +366,7 @@ def test_a_copy_that_is_empty_beside_a_full_one_says_so_also_when_it_is_alone(
 
 
 def test_a_copy_that_the_spec_leaves_out_may_be_newer(
-    run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    run: Runner, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """So this one may be old, and every command says so."""
     run("mkdir", "m.vol:/d")
@@ -393,7 +385,7 @@ def test_a_copy_that_the_spec_leaves_out_may_be_newer(
     assert run("status", "alone.vol")[1].startswith("healthy")
 
 
-def test_status_ends_with_what_to_type_and_the_words_work(run: Run, tmp_path: Path) -> None:
+def test_status_ends_with_what_to_type_and_the_words_work(run: Runner, tmp_path: Path) -> None:
     """A shell takes them as they are, though the folder has a blank and a quote in its name."""
     odd = tmp_path / "it's odd"
     odd.mkdir()
@@ -414,7 +406,7 @@ def test_status_ends_with_what_to_type_and_the_words_work(run: Run, tmp_path: Pa
 
 
 def test_watch_tells_a_copy_that_is_away_once_though_the_next_look_knows_another_reason(
-    run: Run, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    run: Runner, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first look may see the copy go. The next one finds it gone, and may wonder whether it was used meanwhile."""
     a, spec = NodeStatus("a", "storage/posix", "up"), SpecWords("m.vol", ())
@@ -434,7 +426,7 @@ def test_watch_tells_a_copy_that_is_away_once_though_the_next_look_knows_another
     ]
 
 
-def test_watch_tells_each_change_once(run: Run, tmp_path: Path) -> None:
+def test_watch_tells_each_change_once(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "m.vol:/d")
     words = [sys.executable, "-m", "volgraph", "status", "--watch", "--set", f"dir={tmp_path}", "m.vol"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as watching:

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.mirrors import disk_mirror
 from volgraph import HealItem, HealReport, Volume
 from volgraph.health import health_of
-from volgraph.translators import Afr, Memory, Posix
+from volgraph.translators import Afr, Memory
 
 pytestmark = pytest.mark.anyio
 
@@ -20,8 +21,7 @@ SECOND = 10**9
 
 @asynccontextmanager
 async def mirrored(folder: Path, *names: str) -> AsyncIterator[Volume]:
-    bricks = [Posix(name, directory=str(folder / name)) for name in names or ("a", "b")]
-    async with volgraph.open(Afr("mirror", bricks, self_heal_daemon=False)) as vol:
+    async with volgraph.open(disk_mirror(*(folder / name for name in names or "ab"), self_heal_daemon=False)) as vol:
         yield vol
 
 
@@ -240,16 +240,13 @@ async def test_progress_is_told_what_came_of_each_step(files: Path) -> None:
 
 
 async def test_a_mirror_under_another_name_has_no_conflict_and_keeps_the_ids_of_the_first(tmp_path: Path) -> None:
-    def mirror(name: str) -> Afr:
-        return Afr(name, [Posix(copy, directory=str(tmp_path / copy)) for copy in "ab"])
-
     for copy in "ab":
         (tmp_path / copy).mkdir()
     for name in ("sales", "mirror"):
-        async with volgraph.open(mirror(name)) as vol:
+        async with volgraph.open(disk_mirror(tmp_path / "a", tmp_path / "b", name=name)) as vol:
             await vol.write_bytes("/f", b"text")
             assert (await vol.heal(verify=True, resolve="source=a")).clean
-    async with volgraph.open(mirror("sales")) as vol:
+    async with volgraph.open(disk_mirror(tmp_path / "a", tmp_path / "b", name="sales")) as vol:
         assert {node.state for node in vol.status().children} == {"up"}
         await vol.write_bytes("/g", b"both")
 

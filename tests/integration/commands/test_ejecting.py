@@ -2,17 +2,19 @@
 
 import errno
 import os
-import time
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 import volgraph
-from tests.support.attaching.scene import command, mirror, program
+from tests.support.attaching.scene import mirror, program
+from tests.support.commands import command
+from tests.support.mirrors import memory_mirror
+from tests.support.waiting import wait_until
 from volgraph.graph import Graph
 from volgraph.healing import eject
-from volgraph.translators import Afr, Memory, Posix
+from volgraph.translators import Afr, Posix
 
 pytestmark = pytest.mark.anyio
 
@@ -52,7 +54,7 @@ async def test_the_last_whole_copy_stays(tmp_path: Path) -> None:
 
 
 async def test_only_a_disk_of_this_machine_can_be_ejected(tmp_path: Path) -> None:
-    async with Graph(Afr("mirror", [Memory("a"), Memory("b")])) as graph:
+    async with Graph(memory_mirror()) as graph:
         with pytest.raises(OSError, match="b has no disk on this machine"):
             await eject(graph, "b")
         with pytest.raises(OSError, match="no cluster/afr has a child 'c': write one of a, b"):
@@ -77,10 +79,7 @@ def test_the_program_that_has_the_disks_lets_go_and_others_come_in_by_the_other_
             with suppress(FileNotFoundError):  # it was just closed
                 held.add(os.readlink(file.path))
         assert not [file for file in held if file.startswith(str(tmp_path / "a"))]
-        deadline = time.monotonic() + 10  # its loop closes the door beside the answer
-        while (tmp_path / "a" / ".glusterfs" / "volgraph.sock").exists():
-            assert time.monotonic() < deadline
-            time.sleep(0.01)
+        wait_until(lambda: not (tmp_path / "a/.glusterfs/volgraph.sock").exists(), "the control socket to close")
 
         vol.write_bytes("/new", b"new")
         assert owner.tell("vol.read_bytes('/new')") == "b'new'"
@@ -111,8 +110,5 @@ def test_a_disk_that_a_command_has_used_is_taken_back(tmp_path: Path) -> None:
 
         assert command("cp", str(tmp_path / "new"), f"{spec}:/f").returncode == 0
 
-        deadline = time.monotonic() + 60
-        while owner.tell("vol.status().children[1].state == 'up'") != "True":
-            assert time.monotonic() < deadline
-            time.sleep(0.2)
+        wait_until(lambda: owner.tell("vol.status().children[1].state") == "up", "b to come up")
         assert owner.tell("vol.read_bytes('/f')") == "b'new'"

@@ -2,12 +2,12 @@
 
 import os
 import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from tests.support.commands import command_process
 from tests.support.paths import ROOT
 
 PACKAGE = ROOT / "examples/plugin"
@@ -30,10 +30,7 @@ def installed(install: Callable[[Path], Path]) -> Path:
 
 def volgraph(*arguments: str, site: Path | None = None) -> subprocess.CompletedProcess[str]:
     paths = [str(path) for path in (site, ROOT) if path is not None]
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
-    return subprocess.run(
-        [sys.executable, "-m", "volgraph", *arguments], env=environment, capture_output=True, text=True, check=False
-    )
+    return command_process(*arguments, PYTHONPATH=os.pathsep.join(paths))
 
 
 def test_an_installed_type_is_used_by_its_name(installed: Path, tmp_path: Path) -> None:

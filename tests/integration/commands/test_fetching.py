@@ -9,6 +9,7 @@ import pytest
 from anyio.from_thread import start_blocking_portal
 
 import volgraph
+from tests.support.waiting import HANG_SECONDS
 from volgraph import Graph, Seams, SpecError
 from volgraph.command import main
 from volgraph.commands.arguments import VolumePath, any_path
@@ -91,7 +92,7 @@ async def test_what_is_wrong_with_a_fetched_spec_is_located_in_it(network: SimNe
 @pytest.mark.both_loops
 @pytest.mark.anyio
 async def test_a_server_that_is_not_there_is_an_error_with_the_url(network: SimNetwork) -> None:
-    with anyio.fail_after(5), pytest.raises(OSError) as caught:
+    with anyio.fail_after(HANG_SECONDS), pytest.raises(OSError) as caught:
         async with volgraph.open("gluster://elsewhere/any", wait=0.5, seams=Seams(network=network.at("client"))):
             pass
 

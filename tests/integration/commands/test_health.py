@@ -5,11 +5,11 @@ import time
 from pathlib import Path
 from typing import Any
 
-import anyio
 import attrs
 import pytest
 
 import volgraph
+from tests.support.mirrors import disk_mirror
 from volgraph import Graph, Seams
 from volgraph.commands.health_lines import lines_of
 from volgraph.graph.render import Strokes
@@ -20,11 +20,10 @@ from volgraph.shell_words import SpecWords
 from volgraph.status import HealProgress, NodeStatus
 from volgraph.testing import Fated
 from volgraph.testing.time.network import SimNetwork
-from volgraph.translators import Afr, Client, Memory, Posix, Server
+from volgraph.translators import Afr, Client, Memory, Server
 from volgraph.translators.cluster.afr.children.identities import FORGOTTEN, UNKNOWN
 from volgraph.translators.cluster.afr.children.identities import REPLACED as REPLACED_SINCE
 from volgraph.translators.cluster.afr.children.next_step import next_step
-from volgraph.translators.protocol.served_status import FRESH_SECONDS
 from volgraph.translators.storage.posix.ejected import EJECTED
 from volgraph.translators.storage.posix.health import REPLACED
 from volgraph.translators.storage.posix.missing import EMPTY_DISK
@@ -33,7 +32,7 @@ from volgraph.translators.storage.posix.unmounted import NO_COPY
 SPEC = SpecWords("my photos.vol", ["--set", "dir=/mnt/it's"])
 
 
-def mirror(*copies: NodeStatus, **known: Any) -> NodeStatus:
+def mirror_status(*copies: NodeStatus, **known: Any) -> NodeStatus:
     return NodeStatus(
         "mirror", "cluster/afr", **{"state": "up", "is_mirror": True, "pending": 0, "children": copies, **known}
     )
@@ -55,7 +54,7 @@ def disks(tmp_path: Path) -> Path:
 
 
 def over(disks: Path) -> Afr:
-    return Afr("mirror", [Posix(name, directory=str(disks / name)) for name in "ab"], self_heal_daemon=False)
+    return disk_mirror(disks / "a", disks / "b", self_heal_daemon=False)
 
 
 # --- a real mirror ---------------------------------------------------------------------------------------------------
@@ -171,7 +170,8 @@ async def test_a_file_against_a_folder_is_one_conflict_with_all_that_is_in_the_f
 
 @pytest.mark.both_loops
 @pytest.mark.anyio
-async def test_a_client_sees_the_copies_behind_its_server(anyio_backend: str) -> None:
+async def test_a_client_sees_the_copies_behind_its_server(anyio_backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("volgraph.translators.protocol.served_status.FRESH_SECONDS", 0)
     network, disks = SimNetwork(seed=1, delay=(0.0, 0.0)), [Fated(name, [Memory(f"{name}-disk")]) for name in "ab"]
     server = Server("server", (Afr("mirror", disks),), listen_port=1, auth={"mirror": "*"})
     far = Client("far", remote_host="server", remote_port=1, remote_subvolume="mirror")
@@ -181,7 +181,6 @@ async def test_a_client_sees_the_copies_behind_its_server(anyio_backend: str) ->
     ):
         well = await vol.health("m.vol")
         disks[1].go_down()
-        await anyio.sleep(FRESH_SECONDS)
         health = await vol.health("m.vol")
 
     assert well.verdict == "healthy"
@@ -200,11 +199,15 @@ async def test_a_client_sees_the_copies_behind_its_server(anyio_backend: str) ->
 
 
 def test_the_verdict_and_what_is_said_first() -> None:
-    at_work = mirror(copy("a"), copy("b", misses=58), pending=58, progress=HealProgress(42, 100, 170.0))
-    lost = mirror(copy("a"), copy("b", "down", reason="host: refused", away_since=time.time()), conflicts=2, pending=2)
-    down = mirror(copy("a", "down", reason="gone"), copy("b", "down"), state="down", reason="below quorum: a, b down")
+    at_work = mirror_status(copy("a"), copy("b", misses=58), pending=58, progress=HealProgress(42, 100, 170.0))
+    lost = mirror_status(
+        copy("a"), copy("b", "down", reason="host: refused", away_since=time.time()), conflicts=2, pending=2
+    )
+    down = mirror_status(
+        copy("a", "down", reason="gone"), copy("b", "down"), state="down", reason="below quorum: a, b down"
+    )
 
-    assert judged(mirror(copy("a"), copy("b")), SPEC).verdict == "healthy"
+    assert judged(mirror_status(copy("a"), copy("b")), SPEC).verdict == "healthy"
     assert judged(at_work, SPEC).sentence == "healing 42 %, 3 min left"
     assert judged(lost, SPEC).verdict == "conflicts"
     assert judged(lost, SPEC).sentence.startswith("2 conflicts; copy b is away since ")
@@ -213,13 +216,13 @@ def test_the_verdict_and_what_is_said_first() -> None:
 
 
 def test_a_folder_without_a_copy_may_be_a_new_disk() -> None:
-    lost = mirror(copy("a"), copy("b", "down", reason=f"/mnt/b: {NO_COPY}"))
+    lost = mirror_status(copy("a"), copy("b", "down", reason=f"/mnt/b: {NO_COPY}"))
 
     assert typed(judged(lost, SpecWords("m.vol"))) == ["volgraph heal m.vol", "volgraph heal --accept b m.vol"]
 
 
 def test_a_disk_that_was_just_put_in_is_looked_at_before_anything_else_is_typed() -> None:
-    lost = mirror(copy("a"), copy("b", "down", reason=f"/mnt/b: {REPLACED}"))
+    lost = mirror_status(copy("a"), copy("b", "down", reason=f"/mnt/b: {REPLACED}"))
 
     assert judged(lost, SpecWords("m.vol")).commands == (
         NextCommand("volgraph status m.vol", "in a moment: tells whether b has its own disk"),
@@ -227,39 +230,43 @@ def test_a_disk_that_was_just_put_in_is_looked_at_before_anything_else_is_typed(
 
 
 def test_a_forgotten_copy_is_accepted_and_not_healed() -> None:
-    forgotten = mirror(copy("a"), copy("b", "down", reason="gone", kept_out="it was forgotten"))
+    forgotten = mirror_status(copy("a"), copy("b", "down", reason="gone", kept_out="it was forgotten"))
 
     assert typed(judged(forgotten, SpecWords("m.vol"))) == ["volgraph heal --accept b m.vol"]
 
 
 def test_a_mirror_without_a_quorum_says_last_how_to_go_on_without_a_dead_server() -> None:
     dead = {"reason": "Connection refused", "way_back": "start the server on far"}
-    down = mirror(copy("a"), copy("b", "down", **dead), copy("c", "down", **dead), state="down", reason="below quorum")
+    down = mirror_status(
+        copy("a"), copy("b", "down", **dead), copy("c", "down", **dead), state="down", reason="below quorum"
+    )
     forget = [f"volgraph heal --forget {name} m.vol" for name in "bc"]
     assert typed(judged(down, SpecWords("m.vol"))) == ["volgraph serve SPEC", *forget]
 
-    none_whole = mirror(*down.children[1:], state="down", reason="below quorum")
+    none_whole = mirror_status(*down.children[1:], state="down", reason="below quorum")
     assert typed(judged(none_whole, SpecWords("m.vol"))) == ["volgraph serve SPEC"]
 
-    forgotten = mirror(copy("a"), copy("b", "down", kept_out="it was forgotten", **dead), state="down", reason="few")
+    forgotten = mirror_status(
+        copy("a"), copy("b", "down", kept_out="it was forgotten", **dead), state="down", reason="few"
+    )
     assert "volgraph serve SPEC" not in typed(judged(forgotten, SpecWords("m.vol")))
 
 
 def test_a_disk_with_a_successor_is_not_accepted_without_a_thought_of_the_spec() -> None:
     why = "another disk has taken its place since (put that disk back or bring this one up to date: heal --accept b)"
-    (command,) = judged(mirror(copy("a"), copy("b", kept_out=why)), SpecWords("m.vol")).commands
+    (command,) = judged(mirror_status(copy("a"), copy("b", kept_out=why)), SpecWords("m.vol")).commands
     assert command.purpose.startswith("only if")
     assert "the spec is old" in command.purpose
 
 
 def test_a_heal_that_finds_no_room_promises_no_end() -> None:
-    at_work = mirror(copy("a"), copy("b", free=0), progress=HealProgress(2, 3, 4.0))
+    at_work = mirror_status(copy("a"), copy("b", free=0), progress=HealProgress(2, 3, 4.0))
 
     assert judged(at_work, SPEC).sentence == "degraded: mirror heals, and b has no room"
 
 
 def test_an_ejected_copy_can_be_taken_back() -> None:
-    ejected = mirror(copy("a"), copy("b", "down", reason=EJECTED))
+    ejected = mirror_status(copy("a"), copy("b", "down", reason=EJECTED))
 
     assert typed(judged(ejected, SpecWords("m.vol"))) == ["volgraph heal m.vol", "volgraph eject --undo m.vol b"]
 
@@ -288,7 +295,7 @@ def test_the_command_that_starts_a_brick_of_a_cluster_comes_first() -> None:
     of_pairs = NodeStatus("all", "cluster/distribute", "up", children=(copy("a"), pair))
 
     assert typed(judged(parts, SpecWords("m.vol"))) == [start]
-    assert typed(judged(mirror(copy("a"), dead), SpecWords("m.vol"))) == [start, "volgraph heal m.vol"]
+    assert typed(judged(mirror_status(copy("a"), dead), SpecWords("m.vol"))) == [start, "volgraph heal m.vol"]
     assert typed(judged(of_pairs, SpecWords("m.vol"))) == [start]
 
 
@@ -301,10 +308,11 @@ def test_a_new_disk_can_take_the_place_of_a_dead_one_in_a_unify(why: str) -> Non
 
 def test_commands_are_spelled_out_as_a_shell_takes_them() -> None:
     why = "it is not known here (if it is to be filled: heal --accept b)"
-    out = judged(mirror(copy("a"), copy("b", kept_out=why), health=(f"b kept out: {why}",)), SPEC)
-    suspect = judged(mirror(copy("a", health=("suspect",)), copy("b2")), SPEC)
+    out = judged(mirror_status(copy("a"), copy("b", kept_out=why), health=(f"b kept out: {why}",)), SPEC)
+    suspect = judged(mirror_status(copy("a", health=("suspect",)), copy("b2")), SPEC)
     unmounted = judged(
-        mirror(copy("a"), copy("b", "down", reason="/mnt/b c is not mounted (to mount it: mount /mnt/b c)")), SPEC
+        mirror_status(copy("a"), copy("b", "down", reason="/mnt/b c is not mounted (to mount it: mount /mnt/b c)")),
+        SPEC,
     )
 
     assert typed(out) == ["volgraph heal --set \"dir=/mnt/it's\" --accept b 'my photos.vol'"]
@@ -314,7 +322,7 @@ def test_commands_are_spelled_out_as_a_shell_takes_them() -> None:
 
 
 def test_an_advice_about_a_copy_is_not_taken_for_one_about_another() -> None:
-    empty = mirror(copy("b"), copy("b2"), health=("b2 is empty and b is not: heal --accept b2 fills it",))
+    empty = mirror_status(copy("b"), copy("b2"), health=("b2 is empty and b is not: heal --accept b2 fills it",))
 
     assert [line.split()[5] for line in typed(judged(empty, SPEC))] == ["b2"]
 
@@ -326,7 +334,7 @@ def test_a_full_disk_needs_room_before_a_heal() -> None:
         copy("b", children=(disk,), misses=2),
         copy("b", behind=disk, misses=2),
     ):
-        health = judged(mirror(copy("a"), full), SpecWords("m.vol"))
+        health = judged(mirror_status(copy("a"), full), SpecWords("m.vol"))
 
         assert health.sentence.startswith("degraded: copy b misses 2 objects; b")
         assert typed(health) == ["volgraph rm m.vol:/PATH", "volgraph heal m.vol"]
@@ -334,10 +342,10 @@ def test_a_full_disk_needs_room_before_a_heal() -> None:
 
 
 def test_each_conflict_counts_once_whichever_mirrors_know_it() -> None:
-    one, two = (mirror(copy(f"{name}1"), copy(f"{name}2"), conflicts=1) for name in "ab")
+    one, two = (mirror_status(copy(f"{name}1"), copy(f"{name}2"), conflicts=1) for name in "ab")
 
     spread = NodeStatus("top", "cluster/unify", "up", children=(one, attrs.evolve(two, name="other")))
-    above = mirror(one, copy("c"), conflicts=1)
+    above = mirror_status(one, copy("c"), conflicts=1)
 
     assert judged(spread, SPEC).sentence == "2 conflicts"
     assert judged(attrs.evolve(above, name="above"), SPEC).sentence == "1 conflict"
@@ -346,7 +354,7 @@ def test_each_conflict_counts_once_whichever_mirrors_know_it() -> None:
 def test_a_disk_without_enough_room_for_what_it_misses_says_how_much_more_it_needs() -> None:
     small = copy("b", misses=2, lacks=5 << 20, free=1 << 20)
 
-    health = judged(mirror(copy("a"), small), SpecWords("m.vol"))
+    health = judged(mirror_status(copy("a"), small), SpecWords("m.vol"))
 
     assert health.sentence == "degraded: copy b misses 2 objects, and its disk lacks 4.0 MiB of room"
     assert typed(health) == ["volgraph rm m.vol:/PATH", "volgraph heal m.vol"]
@@ -355,7 +363,7 @@ def test_a_disk_without_enough_room_for_what_it_misses_says_how_much_more_it_nee
 def test_a_disk_that_can_only_be_read_is_made_writable_before_a_heal() -> None:
     disk = copy("brick", health=("read-only",), way_back="make its disk writable: mount -o remount,rw /mnt/my disk")
 
-    health = judged(mirror(copy("a"), copy("b", behind=disk, misses=2)), SpecWords("m.vol"))
+    health = judged(mirror_status(copy("a"), copy("b", behind=disk, misses=2)), SpecWords("m.vol"))
 
     assert typed(health) == ["mount -o remount,rw '/mnt/my disk'", "volgraph heal m.vol"]
     assert health.commands[0].purpose.startswith("makes the disk of b writable, on its server; if it has errors")
@@ -374,7 +382,7 @@ def test_a_copy_that_is_down_as_its_disk_can_only_be_read_names_the_command_that
     way_back = "make its disk writable: mount -o remount,rw /mnt/b"
     away = copy("b", "down", reason="brick /mnt/b/photos: Read-only file system", way_back=way_back)
 
-    assert typed(judged(mirror(copy("a"), away), SpecWords("m.vol"))) == [
+    assert typed(judged(mirror_status(copy("a"), away), SpecWords("m.vol"))) == [
         "mount -o remount,rw /mnt/b",
         "volgraph heal m.vol",
     ]
@@ -384,13 +392,13 @@ def test_a_full_copy_and_one_away_explain_why_programs_find_no_room() -> None:
     full, away = copy("b", health=("full",)), copy("c", "down", reason="it is off")
     words = "programs may get 'No space left on device', as b is full and c is away"
 
-    assert words in judged(mirror(copy("a"), full, away), SPEC).sentence
+    assert words in judged(mirror_status(copy("a"), full, away), SPEC).sentence
     for go_on in ((copy("a"), full), (copy("a"), full, copy("c")), (copy("a"), copy("b"), away)):
-        assert "programs may get" not in judged(mirror(*go_on), SPEC).sentence
+        assert "programs may get" not in judged(mirror_status(*go_on), SPEC).sentence
 
 
 def test_what_a_full_disk_left_unfinished_is_not_blamed_on_a_killed_program() -> None:
-    health = judged(mirror(copy("a"), copy("b", health=("full",)), unfinished=1), SpecWords("m.vol"))
+    health = judged(mirror_status(copy("a"), copy("b", health=("full",)), unfinished=1), SpecWords("m.vol"))
 
     assert health.sentence == "degraded: mirror: b had no room while a program changed 1 object; b is full"
     assert typed(health) == ["volgraph rm m.vol:/PATH", "volgraph heal m.vol"]
@@ -402,7 +410,7 @@ def test_of_a_volume_that_is_down_each_server_and_disk_says_what_brings_it_back(
         copy("b", "down", reason="nas: Connection refused", way_back="start the server on nas"),
     ]
 
-    health = judged(mirror(*away, state="down", reason="below quorum"), SpecWords("m.vol"))
+    health = judged(mirror_status(*away, state="down", reason="below quorum"), SpecWords("m.vol"))
 
     assert "(mount the disk at /mnt/a)" in health.sentence
     assert "(start the server on nas)" in health.sentence
@@ -417,7 +425,7 @@ def test_a_server_that_hangs_and_one_that_is_dead_have_a_hint_each() -> None:
         copy("c", "down", reason="nas:7001: Connection refused", way_back="start the server on nas"),
         copy("d", "down", reason="nas:7002: Connection refused", way_back="start the server on nas"),
     ]
-    working, broken = mirror(copy("here"), *away), mirror(*away, state="down")
+    working, broken = mirror_status(copy("here"), *away), mirror_status(*away, state="down")
 
     for health in (judged(working, SpecWords("m.vol")), judged(broken, SpecWords("m.vol"))):
         serving = [each for each in health.commands if "serve" in each.line]
@@ -430,7 +438,9 @@ def test_a_server_that_hangs_and_one_that_is_dead_have_a_hint_each() -> None:
 
 def test_who_has_an_empty_folder_in_place_of_one_disk_brings_the_other_disk_back_first() -> None:
     away = copy("a", "down", reason="gone", way_back="mount the disk at /a")
-    health = judged(mirror(away, copy("b", kept_out=UNKNOWN), state="down", reason="below quorum"), SpecWords("m.vol"))
+    health = judged(
+        mirror_status(away, copy("b", kept_out=UNKNOWN), state="down", reason="below quorum"), SpecWords("m.vol")
+    )
 
     first = "first bring a back (mount the disk at /a): then this says what b needs"
     assert health.commands == (NextCommand("volgraph status m.vol", first),)
@@ -438,7 +448,7 @@ def test_who_has_an_empty_folder_in_place_of_one_disk_brings_the_other_disk_back
 
 def test_work_goes_on_without_a_copy_unless_a_person_knows_that_it_was_used_alone() -> None:
     away, then = copy("a", "down", reason="gone", may_be_newer=True), time.time()
-    health = judged(mirror(away, copy("b"), last_change=then), SpecWords("m.vol"))
+    health = judged(mirror_status(away, copy("b"), last_change=then), SpecWords("m.vol"))
 
     since = f"if a was used without b since {moment(then)}, it has newer files: bring it back first"
     assert health.sentence == f"degraded: copy a is away (gone); work goes on; {since}"
@@ -446,34 +456,38 @@ def test_work_goes_on_without_a_copy_unless_a_person_knows_that_it_was_used_alon
 
 def test_what_no_waiting_cures_is_corrected_in_the_spec() -> None:
     login = "correct username and password of a in the spec"
-    health = judged(mirror(copy("a", "down", reason="wrong password", way_back=login), copy("b")), SpecWords("m.vol"))
+    health = judged(
+        mirror_status(copy("a", "down", reason="wrong password", way_back=login), copy("b")), SpecWords("m.vol")
+    )
 
     assert "correct username and password of a in m.vol" in health.sentence
     assert typed(health) == ["volgraph status m.vol"]
 
 
 def test_a_command_that_helps_twice_is_typed_once() -> None:
-    told = judged(mirror(copy("a"), copy("b", misses=1), pending=2, unfinished=1), SpecWords("m.vol"))
+    told = judged(mirror_status(copy("a"), copy("b", misses=1), pending=2, unfinished=1), SpecWords("m.vol"))
 
     assert typed(told) == ["volgraph heal m.vol"]
 
 
 def test_what_a_killed_program_left_is_told() -> None:
-    told = judged(mirror(copy("a"), copy("b"), pending=1, unfinished=1), SpecWords("m.vol"))
+    told = judged(mirror_status(copy("a"), copy("b"), pending=1, unfinished=1), SpecWords("m.vol"))
 
     assert told.sentence == "degraded: mirror: a change of 1 object was cut off"
     assert typed(told) == ["volgraph heal m.vol"]
 
 
 def test_progress_and_times_are_those_of_all_mirrors() -> None:
-    inner = attrs.evolve(mirror(), name="inner", progress=HealProgress(1, 4, 9.0), healed_at=7.0, compared_at=3.0)
-    outer = mirror(inner, copy("b"), progress=HealProgress(2, 4, 5.0), healed_at=5.0, compared_at=4.0)
+    inner = attrs.evolve(
+        mirror_status(), name="inner", progress=HealProgress(1, 4, 9.0), healed_at=7.0, compared_at=3.0
+    )
+    outer = mirror_status(inner, copy("b"), progress=HealProgress(2, 4, 5.0), healed_at=5.0, compared_at=4.0)
     health = judged(outer, SPEC)
 
     assert health.progress == HealProgress(3, 8, 9.0)
     assert (health.healed_at, health.compared_at) == (7.0, 3.0)
     assert judged(attrs.evolve(outer, compared_at=None), SPEC).compared_at is None
-    assert judged(mirror(), SPEC).progress is None
+    assert judged(mirror_status(), SPEC).progress is None
 
 
 def test_times_are_told_as_people_read_them() -> None:
@@ -489,7 +503,7 @@ def test_times_are_told_as_people_read_them() -> None:
 
 
 def test_json_keeps_the_keys_of_the_top_node() -> None:
-    health = judged(mirror(copy("a"), copy("b", health=("full",), latency=0.1)), SPEC)
+    health = judged(mirror_status(copy("a"), copy("b", health=("full",), latency=0.1)), SPEC)
     told = health.as_json()
 
     assert [told[key] for key in ("name", "type", "state", "health")] == ["mirror", "cluster/afr", "up", []]
@@ -511,7 +525,7 @@ def test_an_older_or_newer_program_is_understood() -> None:
     ],
 )
 def test_what_makes_no_sense_is_an_error(change: dict[str, Any]) -> None:
-    told = judged(mirror(copy("a")), SPEC).as_json()
+    told = judged(mirror_status(copy("a")), SPEC).as_json()
     Health.from_json(told)
 
     with pytest.raises(OSError, match="cannot be read"):
@@ -519,7 +533,7 @@ def test_what_makes_no_sense_is_an_error(change: dict[str, Any]) -> None:
 
 
 def test_a_tree_without_end_is_an_error() -> None:
-    told = judged(mirror(copy("a")), SPEC).as_json()
+    told = judged(mirror_status(copy("a")), SPEC).as_json()
     told["children"] = [told]
 
     for other in (told, [], None):
@@ -547,14 +561,14 @@ async def test_a_large_number_is_estimated_from_a_part(
 
 def test_a_disk_that_may_be_elsewhere_is_waited_for_or_found_in_the_spec() -> None:
     moved = copy("a", "down", reason="gone", way_back=f"mount the disk; {ELSEWHERE}")
-    health = judged(mirror(moved, copy("b")), SpecWords("m.vol"))
+    health = judged(mirror_status(moved, copy("b")), SpecWords("m.vol"))
 
     assert "if it is elsewhere now, correct its directory in m.vol" in health.sentence
     assert typed(health) == ["volgraph status m.vol", "volgraph heal m.vol"]
 
 
 def test_an_empty_disk_in_place_of_a_copy_can_be_accepted() -> None:
-    health = judged(mirror(copy("a", "down", reason="gone", way_back=EMPTY_DISK), copy("b")), SpecWords("m.vol"))
+    health = judged(mirror_status(copy("a", "down", reason="gone", way_back=EMPTY_DISK), copy("b")), SpecWords("m.vol"))
 
     assert typed(health) == ["volgraph heal m.vol", "volgraph heal --accept a m.vol"]
 
@@ -562,21 +576,21 @@ def test_an_empty_disk_in_place_of_a_copy_can_be_accepted() -> None:
 @pytest.mark.parametrize("why", [FORGOTTEN, REPLACED_SINCE, "it is an older state of itself: restored from a backup?"])
 def test_who_accepts_an_older_disk_knows_that_deleted_files_come_back(why: str) -> None:
     kept_out = f"{why} ({next_step(Memory('b'), why)})"
-    (command,) = judged(mirror(copy("a"), copy("b", kept_out=kept_out)), SpecWords("m.vol")).commands
+    (command,) = judged(mirror_status(copy("a"), copy("b", kept_out=kept_out)), SpecWords("m.vol")).commands
 
     assert command.line == "volgraph heal --accept b m.vol"
     assert command.purpose.endswith("files that only it has come back, also if they were deleted since")
 
 
 def test_a_heal_that_fills_a_new_disk_tells_no_share_and_no_time() -> None:
-    filling = mirror(copy("a"), copy("b"), progress=HealProgress(1200, 1210, fills=True))
+    filling = mirror_status(copy("a"), copy("b"), progress=HealProgress(1200, 1210, fills=True))
 
     assert judged(filling, SPEC).sentence == "healing, 1,200 objects so far"
 
 
 def test_a_mirror_that_is_down_names_the_ways_to_the_files_of_a_disk_that_is_here() -> None:
     def commands(last: NodeStatus) -> list[str]:
-        down = mirror(copy("a", "down", reason="gone"), last, state="down", reason="below quorum")
+        down = mirror_status(copy("a", "down", reason="gone"), last, state="down", reason="below quorum")
         return [each.line for each in judged(down, SpecWords("m.vol")).commands]
 
     read_only = copy("b", "down", reason="Read-only file system", way_back=f"{MAKE_WRITABLE}/mnt/b")

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
-import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import anyio
 import attrs
 import pytest
 
 import volgraph
+from tests.support.commands import command
+from tests.support.mirrors import disk_mirror, memory_mirror, mirror_volfile
 from volgraph import Volume
 from volgraph.graph import ROOT_LOC, Call, Translator, fail
 from volgraph.healing import accept
@@ -31,7 +32,7 @@ WAITS = "1 other version of a file waits for your decision"
 
 
 def over(folder: Path, *names: str) -> Afr:
-    return Afr("mirror", [Posix(name, directory=str(folder / name)) for name in names or "ab"], self_heal_daemon=False)
+    return disk_mirror(*(folder / name for name in names or "ab"), self_heal_daemon=False)
 
 
 def put(path: Path, text: str) -> None:
@@ -44,16 +45,20 @@ async def sentence(folder: Path, *names: str) -> str:
         return (await vol.health("m.vol")).sentence
 
 
-@pytest.fixture
-async def disks(tmp_path: Path, anyio_backend: str) -> Path:
-    """Both disks had their own photos, and a person has kept that of `a`."""
+async def with_a_conflict_copy(folder: Path) -> Path:
+    """Give each disk its own version of a photo, and resolve the conflict in favour of `a`."""
     for name in "ab":
-        put(tmp_path / name / "trip/x.jpg", f"edited on {name}")
-        put(tmp_path / name / "other/y.jpg", "the same")
-    async with volgraph.open(over(tmp_path)) as vol:
+        put(folder / name / "trip/x.jpg", f"edited on {name}")
+        put(folder / name / "other/y.jpg", "the same")
+    async with volgraph.open(over(folder)) as vol:
         await vol.heal(verify=True)
         await vol.heal("/trip", resolve="source=a")
-    return tmp_path
+    return folder
+
+
+@pytest.fixture
+async def disks(tmp_path: Path, anyio_backend: str) -> Path:
+    return await with_a_conflict_copy(tmp_path)
 
 
 def version(disk: Path) -> str:
@@ -61,21 +66,20 @@ def version(disk: Path) -> str:
     return f"/trip/{name}"
 
 
-async def test_only_a_strict_check_reports_a_conflict_copy(disks: Path) -> None:
-    bricks = "".join(f"volume {name}\n type storage/posix\n option directory {name}\nend-volume\n" for name in "ab")
+def test_only_a_strict_check_reports_a_conflict_copy(tmp_path: Path) -> None:
+    disks = anyio.run(with_a_conflict_copy, tmp_path)  # no loop may be running when a command starts
     spec = disks / "m.vol"
-    spec.write_text(f"{bricks}volume mirror\n type cluster/afr\n subvolumes a b\nend-volume\n")
+    spec.write_text(mirror_volfile(disks / "a", disks / "b"))
 
     def status(*flags: str) -> tuple[int, str]:
-        words = [sys.executable, "-m", "volgraph", "status", *flags, str(spec)]
-        done = subprocess.run(words, capture_output=True, text=True, timeout=120)
+        done = command("status", *flags, str(spec))
         return done.returncode, done.stdout
 
     assert status("--check") == (0, "")
     assert status("--strict") == status("--check", "--strict") == (1, f"{spec}: healthy; {WAITS}\n")
     assert status("--strict", "--watch")[0] == 2
-    async with volgraph.open(over(disks)) as vol:
-        await vol.unlink(version(disks / "a"))
+    with volgraph.open_sync(over(disks)) as vol:
+        vol.unlink(version(disks / "a"))
     assert status("--strict") == (0, "")
     (disks / "b").rename(disks / "unmounted")
     assert status("--strict")[0] == 1
@@ -178,7 +182,7 @@ async def test_status_looks_into_no_other_folder(disks: Path) -> None:
 
 async def test_a_list_that_is_too_long_names_folders_and_all_versions_there_are_counted(anyio_backend: str) -> None:
     names = [f"{number:03}.conflict-b-2025-12-31" for number in range(100)]
-    async with volgraph.open(Afr("mirror", [Memory("a"), Memory("b")])) as vol:
+    async with volgraph.open(memory_mirror()) as vol:
         (afr,) = vol.graph.find(Afr)
         for folder in ("/one", "/two"):
             await vol.mkdir(folder)
@@ -238,10 +242,10 @@ async def test_a_mirror_of_names_alone_counts_nothing(tmp_path: Path, anyio_back
 
 
 def test_of_a_mirror_of_mirrors_both_levels_count_the_same_file() -> None:
-    def mirror(name: str, *children: NodeStatus, count: int) -> NodeStatus:
+    def mirror_status(name: str, *children: NodeStatus, count: int) -> NodeStatus:
         return NodeStatus(name, "cluster/afr", "up", is_mirror=True, children=children, versions=count)
 
-    tree = mirror("top", mirror("one", count=1), count=1)
+    tree = mirror_status("top", mirror_status("one", count=1), count=1)
     other = attrs.evolve(tree, versions=2)
 
     assert judged(tree, SpecWords("m.vol")).sentence == f"healthy; {WAITS}"

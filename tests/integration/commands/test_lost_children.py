@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 from pathlib import Path
 
 import anyio
@@ -11,10 +12,19 @@ import pytest
 
 import volgraph
 from tests.support.cluster.bench import Switch
+from tests.support.waiting import HANG_SECONDS, until
+from volgraph.graph import State
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.storage.posix import health
 
 pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture(autouse=True)
+def _one_check_on_demand(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A call waits for its health check however long that takes, and gets no second one until `bring_back`."""
+    monkeypatch.setattr(health, "LOOK_SECONDS", HANG_SECONDS)
+    monkeypatch.setattr("volgraph.caller.SECONDS_BEFORE_YIELD", -1)  # a call looks for disks only when it yields
 
 
 async def test_the_log_has_one_line_for_each_change(caplog: pytest.LogCaptureFixture) -> None:
@@ -44,7 +54,7 @@ async def test_enotconn_names_the_nodes_that_are_down() -> None:
 
 @pytest.mark.both_loops
 async def test_disks_that_are_back_are_used_by_the_next_call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without waiting for a check that comes by itself. While they are away, no call looks twice in a second."""
+    """Without waiting for a check that comes by itself. While they are away, the checks are rate-limited."""
     monkeypatch.setattr(health, "RETRY_SECONDS", 1000.0)
     checks = []
     open_again = Posix._open_again
@@ -54,17 +64,12 @@ async def test_disks_that_are_back_are_used_by_the_next_call(tmp_path: Path, mon
         (tmp_path / name).mkdir()
     async with volgraph.open(Afr("mirror", disks)) as vol:
         await vol.write_bytes("/f", b"text")
-        for disk in disks:
-            (tmp_path / disk.name).rename(tmp_path / f"{disk.name}-away")
-        for disk in disks:
-            disk.look_at_place()
+        await lose(*disks)
         for _ in range(5):
             with pytest.raises(OSError, match=r"a: .*/a: No such file or directory; b: .*/b: No such file or dir"):
                 await vol.read_bytes("/f")
             await anyio.sleep(0.01)
-        for disk in disks:
-            (tmp_path / f"{disk.name}-away").rename(tmp_path / disk.name)
-        await anyio.sleep(health.LOOK_SECONDS)
+        bring_back(*disks)
         assert await vol.read_bytes("/f") == b"text"
         assert all(checks.count(name) <= 3 for name in "ab")
 
@@ -78,6 +83,7 @@ async def lose(*disks: Posix) -> None:
 def bring_back(*disks: Posix) -> None:
     for disk in disks:
         Path(f"{disk.directory}-away").rename(disk.directory)
+        disk._watch._next_look = -math.inf  # as if LOOK_SECONDS had passed
 
 
 @pytest.mark.both_loops
@@ -91,7 +97,6 @@ async def test_an_open_file_goes_on_after_all_disks_were_away(tmp_path: Path) ->
         with pytest.raises(OSError, match="No such file or directory"):
             await file.write(b"?")
         bring_back(*disks)
-        await anyio.sleep(health.LOOK_SECONDS)
         await file.write(b"2")
         assert await vol.read_bytes("/f") == b"12"
         await vol.heal()  # one disk may have been back a moment earlier
@@ -120,12 +125,10 @@ async def test_a_program_that_has_read_the_newer_disk_does_not_go_on_with_the_ol
         await anyio.wait_all_tasks_blocked()
         await lose(a)
         bring_back(b)
-        await anyio.sleep(health.LOOK_SECONDS)
         if written:
             with pytest.raises(OSError, match="b misses changes that a has: bring that back"):
                 await vol.read_bytes("/f")
             bring_back(a)
-            await anyio.sleep(health.LOOK_SECONDS)
             assert (await vol.heal()).clean
             await lose(a)
         assert await vol.read_bytes("/f") == seen == (b"second" if written else b"first")
@@ -141,9 +144,11 @@ async def test_a_heal_of_a_mirror_that_is_down_fails_and_names_the_copy_to_bring
         await vol.write_bytes("/f", b"new")
         await lose(a)
         bring_back(b)
-        await anyio.sleep(health.LOOK_SECONDS)
+        b._watch.check_soon()  # unlike a fop, a heal does not look for disks
+        await until(lambda: "b misses" in vol.graph.top.down_reason)
         with pytest.raises(OSError, match="b misses changes that a has: bring that back"):
             await vol.heal()
         bring_back(a)
-        await anyio.sleep(health.LOOK_SECONDS)
+        a._watch.check_soon()
+        await until(lambda: vol.graph.top.state is State.UP)
         assert "/f" in [item.path for item in (await vol.heal()).healed]

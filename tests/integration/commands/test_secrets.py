@@ -6,7 +6,6 @@ import json
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -14,6 +13,8 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.mirrors import mirror_volfile
+from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph import Translator, option
 from volgraph.command import main
 from volgraph.graph import link
@@ -88,8 +89,7 @@ def test_keep_leaks_no_secret_parameter(tmp_path: Path) -> None:
     """A conflict makes the page, the log and the event command suggest commands."""
     spec = tmp_path / "m.vol"
     spec.write_text(
-        "".join(f"volume {name}\n type storage/posix\n option directory {name}\nend-volume\n" for name in "ab")
-        + "volume mirror\n type cluster/afr\n subvolumes a b\nend-volume\n"
+        mirror_volfile(tmp_path / "a", tmp_path / "b")
         + "volume spare\n type protocol/client\n option remote-host 127.0.0.1\n option remote-subvolume brick\n"
         + " option password ${pw}\nend-volume\n"
     )
@@ -108,12 +108,14 @@ def test_keep_leaks_no_secret_parameter(tmp_path: Path) -> None:
         try:
             assert keep.stdout is not None
             url = keep.stdout.readline().split()[0].rstrip("/")
-            for _ in range(600):
-                with urlopen(f"{url}/health.json", timeout=60) as reply:
+
+            def page_with_decisions() -> str:
+                with urlopen(f"{url}/health.json", timeout=HANG_SECONDS) as reply:
                     page = reply.read().decode()
-                if json.loads(page)["decisions"] and "volgraph heal" in events.read_text():
-                    break
-                time.sleep(0.1)
+                return page if json.loads(page)["decisions"] else ""
+
+            page = wait_until(page_with_decisions, "the conflict on the page")
+            wait_until(lambda: "volgraph heal" in events.read_text(), "the event command")
             owner = (tmp_path / "a/.glusterfs/volgraph.owner").read_text()
         finally:
             keep.send_signal(signal.SIGTERM)

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.mirrors import mirror_volfile
+
 LS = """
 import sys
 from volgraph.command import main
@@ -30,10 +32,7 @@ def python(program: str, folder: Path) -> list[str]:
 @pytest.fixture(scope="module")
 def loaded(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
     folder = tmp_path_factory.mktemp("mirror")
-    bricks = "".join(
-        f"volume {name}\n type storage/posix\n option directory {folder}/{name}\nend-volume\n" for name in "ab"
-    )
-    (folder / "m.vol").write_text(bricks + "volume m\n type cluster/afr\n subvolumes a b\nend-volume\n")
+    (folder / "m.vol").write_text(mirror_volfile(folder / "a", folder / "b"))
     for name in "ab":
         (folder / name).mkdir()
     status, *modules = python(LS, folder)

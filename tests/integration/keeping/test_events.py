@@ -16,7 +16,8 @@ import pytest
 
 import volgraph
 from tests.support.keeping.scene import PLAN, Program, Scene, program, scene
-from tests.support.storage.sick import until
+from tests.support.mirrors import disk_mirror
+from tests.support.waiting import HANG_SECONDS, until
 from volgraph import Graph, Volume
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, State, fail
 from volgraph.health import health_of
@@ -248,9 +249,8 @@ def test_a_copy_that_waits_for_a_person_is_told_with_the_command(
     async def main() -> str:
         for name in "ab":
             (tmp_path / name).mkdir(exist_ok=True)
-        copies = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
-        async with Graph(Afr("mirror", copies)) as graph, kept(graph, PLAN):
-            await graph.heard_from_all(10)
+        async with Graph(disk_mirror(tmp_path / "a", tmp_path / "b")) as graph, kept(graph, PLAN):
+            await graph.heard_from_all(HANG_SECONDS)
             numbers = metrics(await health_of(graph))
             await until(lambda: not graph.top.kept_out or bool(events(caplog)))
             return numbers
@@ -275,7 +275,7 @@ def test_a_new_disk_that_a_person_accepts_at_once_is_not_told_as_one_that_waits(
             (tmp_path / name).mkdir()
         copies = [Posix(name, directory=str(tmp_path / name), health_check_interval=0.05) for name in "ab"]
         async with Graph(Afr("mirror", copies)) as graph, kept(graph, PLAN):
-            await graph.heard_from_all(10)
+            await graph.heard_from_all(HANG_SECONDS)
             shutil.rmtree(tmp_path / "b")
             while copies[1].state is State.UP:
                 await graph.next_change()
@@ -290,10 +290,8 @@ def test_a_new_disk_that_a_person_accepts_at_once_is_not_told_as_one_that_waits(
 
 def test_a_volume_that_is_down_says_what_brings_it_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        copies = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
-        async with Graph(Afr("mirror", copies)) as graph, kept(graph, PLAN):
-            await graph.heard_from_all(10)
-            await anyio.sleep(0.2)
+        async with Graph(disk_mirror(tmp_path / "a", tmp_path / "b")) as graph, kept(graph, PLAN):
+            await until(lambda: any(facts["event"] == "down" for facts in events(caplog)))
 
     with caplog.at_level(logging.WARNING, "volgraph"):
         anyio.run(main)

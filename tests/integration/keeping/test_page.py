@@ -21,6 +21,7 @@ from anyio.to_thread import run_sync
 from tests.support.cluster.bench import Gate, Switch
 from tests.support.keeping.browser import CHROMIUM, browser
 from tests.support.keeping.scene import PLAN
+from tests.support.waiting import HANG_SECONDS
 from volgraph import Graph, Volume
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
 from volgraph.graph.drift import OUT_OF_BAND
@@ -63,7 +64,7 @@ class Shown:
 async def shown(**options: Any) -> AsyncIterator[Shown]:
     a, b = (Switch(name, (Memory(f"{name}-disk"),)) for name in "ab")
     async with Graph(Afr("photos", (a, b), **options)) as graph, kept(graph, SHOWN) as url:
-        await graph.heard_from_all(10)
+        await graph.heard_from_all(HANG_SECONDS)
         yield Shown(Volume(graph), a, b, url)
 
 
@@ -151,7 +152,7 @@ async def test_a_look_does_not_wait_for_a_server_that_hangs() -> None:
         await here.ask("/health.json")
         gate = Gate(here.b, "lookup", "getxattr", "xattrop")
         here.a.turn(False)  # an event: new answers are wanted
-        with anyio.fail_after(5):
+        with anyio.fail_after(HANG_SECONDS):
             health = json.loads((await here.ask("/health.json"))[1])
         assert gate.count
         assert [child["state"] for child in health["children"]] == ["down", "up"]

@@ -149,17 +149,17 @@ class SmallDisk:
     def __init__(self, small: str) -> None:
         self.small, self.stores = small, {name: MemoryStore() for name in "abc"}
 
-    def mirror(self, copies: str) -> Afr:
+    def stack(self, copies: str) -> Afr:
         limits = {name: 1 << (20 if name == self.small else 30) for name in "abc"}
         disks = [Memory(name, store=store, size_limit=limits[name]) for name, store in self.stores.items()]
         return Afr("mirror", disks, replicate=copies, self_heal_daemon=False)
 
     async def overfilled(self, before: str) -> None:
-        async with volgraph.open(self.mirror(before)) as vol:
+        async with volgraph.open(self.stack(before)) as vol:
             for number in range(4):
                 await vol.write_bytes(f"/{number}", self.FILE)
             assert (await vol.heal()).clean
-        async with volgraph.open(self.mirror("*:3")) as vol:
+        async with volgraph.open(self.stack("*:3")) as vol:
             assert len((await vol.heal()).failed) == 2
 
 
@@ -167,7 +167,7 @@ class SmallDisk:
 async def test_the_former_pattern_is_followed_again_after_a_disk_was_too_small_for_the_new_one() -> None:
     disks = SmallDisk("c")
     await disks.overfilled("*:2")
-    async with volgraph.open(disks.mirror("*:2")) as vol:
+    async with volgraph.open(disks.stack("*:2")) as vol:
         assert (await vol.heal()).clean
         assert {await vol.read_bytes(f"/{number}") for number in range(4)} == {disks.FILE}
     assert not any(file.contents.read(0, 1) for path, file in disks.stores["c"].walk() if path != "/")
@@ -177,6 +177,6 @@ async def test_the_former_pattern_is_followed_again_after_a_disk_was_too_small_f
 async def test_a_whole_copy_counts_though_a_full_disk_was_to_get_the_file_too() -> None:
     disks = SmallDisk("b")
     await disks.overfilled("*:1")
-    async with volgraph.open(mirror := disks.mirror("*:3")) as vol:
+    async with volgraph.open(mirror := disks.stack("*:3")) as vol:
         mirror.children[0].crash()
         assert [await vol.read_bytes(f"/{number}") == disks.FILE for number in range(4)] == [True] * 4

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -19,10 +19,10 @@ import pytest
 import volgraph
 from tests.support.scenarios.brick_contents import contents
 from tests.support.scenarios.serving import Served, client, mirror_of
+from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.translators import Afr
 
 EVENT = re.compile(r"^\S+ \S+ (?:INFO|WARNING) (.*)$", re.MULTILINE)
-PATIENCE_SECONDS = 60.0
 
 
 class Workload(threading.Thread):
@@ -67,16 +67,9 @@ def working(a: Served, b: Served) -> Iterator[Workload]:
         yield workload
     finally:
         workload.over.set()
-        workload.join(PATIENCE_SECONDS)
+        workload.join(HANG_SECONDS)
         if workload.error is not None:  # it says more than what the caller has missed since
             raise workload.error
-
-
-def wait_until(true: Callable[[], object], what: str) -> None:
-    end = time.monotonic() + PATIENCE_SECONDS
-    while not true():
-        assert time.monotonic() < end, what
-        time.sleep(0.1)
 
 
 @attrs.frozen
@@ -104,11 +97,11 @@ def lose_and_bring_back(b: Served, in_order: bool, workload: Workload, log: Log)
     wait_until(lambda: re.search(r" on (a, )?b$", log.events("lost b", "has healed")[-1]), "what b missed is healed")
 
 
-def check(folder: Path, goes_on: Callable[[int], bool]) -> None:
-    """`goes_on(n)`: shall the server be ended once more after n times?"""
+def check(folder: Path, rounds: int) -> None:
+    """Take the server down `rounds` times, with SIGKILL and SIGTERM in turn."""
     for name in "ab":
         (folder / name).mkdir()
-    log, rounds = Log(folder / "log"), 0
+    log = Log(folder / "log")
     with Served.brick(folder / "a") as a, Served.brick(folder / "b") as b, log.file.open("w") as stderr:
         (folder / "mirror.vol").write_text(mirror_of(a, b))
         keep = subprocess.Popen(
@@ -119,23 +112,21 @@ def check(folder: Path, goes_on: Callable[[int], bool]) -> None:
             assert keep.stdout.readline() == b"keeping mirror\n"
             with working(a, b) as workload:
                 wait_until(lambda: workload.changes > 20, "the workload has begun")
-                while goes_on(rounds):
-                    lose_and_bring_back(b, rounds % 2 == 1, workload, log)
-                    rounds += 1
+                for number in range(rounds):
+                    lose_and_bring_back(b, number % 2 == 1, workload, log)
             wait_until(lambda: contents(folder / "a") == contents(folder / "b"), "the copies are equal")
         finally:
             keep.send_signal(signal.SIGTERM)
-            assert keep.wait(PATIENCE_SECONDS) == 0
+            assert keep.wait(HANG_SECONDS) == 0
             keep.stdout.close()
     told = [re.sub(": .*", "", text) for text in log.events("") if not re.search("healed|removed", text)]
     assert told == ["mirror has lost b", "mirror has b back"] * rounds
 
 
 def test_a_server_that_comes_and_goes_is_healed_and_each_event_is_told_once(tmp_path: Path) -> None:
-    check(tmp_path, lambda rounds: rounds < 2)
+    check(tmp_path, rounds=2)
 
 
 @pytest.mark.soak
-def test_the_same_for_ten_minutes(tmp_path: Path) -> None:
-    end = time.monotonic() + 600
-    check(tmp_path, lambda rounds: time.monotonic() < end)
+def test_a_server_comes_and_goes_a_hundred_times(tmp_path: Path) -> None:
+    check(tmp_path, rounds=100)

@@ -18,17 +18,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.attaching.scene import command_process, mirror, program
+from tests.support.attaching.scene import mirror, program
+from tests.support.commands import command, command_process
 from tests.support.paths import ROOT
 from tests.support.scenarios.brick_contents import contents, differences, marks
 from tests.support.scenarios.storm_writer import COUNT, LOG, Promised
+from tests.support.waiting import HANG_SECONDS, wait_until
 
 WRITERS = 4
 LOOK_EVERY = 4
 """After so many kills a person looks at the volume."""
 HASTE_EVERY = 5
 """After so many kills the next owner is killed at once."""
-PATIENCE_SECONDS = 60.0
 
 
 def owner_of(brick: Path) -> int:
@@ -47,13 +48,12 @@ def has_grown(log: Path, size: int) -> bool:
     return log.stat().st_size > size
 
 
-def wait_until(true: Callable[[], int], writers: Iterable[subprocess.Popen[str]], what: str) -> int:
-    end = time.monotonic() + PATIENCE_SECONDS
-    while not (found := true()):
-        assert time.monotonic() < end, what
+def wait_while_writing(condition: Callable[[], int], writers: Iterable[subprocess.Popen[str]], what: str) -> int:
+    def checked() -> int:
         assert all(writer.poll() is None for writer in writers), "a writer has failed"
-        time.sleep(0.01)
-    return found
+        return condition()
+
+    return wait_until(checked, what)
 
 
 def storm(folder: Path, kills: int, seed: int) -> tuple[list[Promised], str]:
@@ -61,7 +61,7 @@ def storm(folder: Path, kills: int, seed: int) -> tuple[list[Promised], str]:
     rng, spec = random.Random(seed), mirror(folder)
     with ExitStack() as stack:
         first = stack.enter_context(program(spec))
-        first.tell(f"vol.write_bytes('{COUNT}', b'0' * 8) or vol.write_bytes('{LOG}', b'')")
+        first.tell(f"vol.write_bytes('{COUNT}', b'0' * 8), vol.write_bytes('{LOG}', b'')")
         owner = first.pid
         line = [sys.executable, "-m", "tests.support.scenarios.storm_writer", spec]
         writers = [
@@ -79,20 +79,20 @@ def storm(folder: Path, kills: int, seed: int) -> tuple[list[Promised], str]:
         log = folder / "a" / LOG[1:]
         for number in range(kills):
             if number % HASTE_EVERY:  # else this owner may not even have let the writers in
-                wait_until(partial(has_grown, log, log.stat().st_size), writers, "no writer goes on")
-            time.sleep(rng.random() * 0.7)
+                wait_while_writing(partial(has_grown, log, log.stat().st_size), writers, "a write")
+            time.sleep(rng.random() * 0.7)  # any moment will do
             os.kill(owner, rng.choice([signal.SIGKILL, signal.SIGTERM]))
             if number % LOOK_EVERY == 1:  # it meets no owner, or has the disks itself for a moment
                 told = command_process("status", spec)
                 assert told.returncode == 0, told
-            owner = wait_until(partial(next_owner, folder / "a", owner), writers, "no program takes the disks")
-        promised = [Promised(**json.loads(writer.communicate(timeout=PATIENCE_SECONDS)[0])) for writer in writers]
+            owner = wait_while_writing(partial(next_owner, folder / "a", owner), writers, "the next owner")
+        promised = [Promised(**json.loads(writer.communicate(timeout=HANG_SECONDS)[0])) for writer in writers]
         os.kill(owner, signal.SIGTERM)  # it would wait for further programs
     return promised, spec
 
 
 def judge(folder: Path, spec: str, promised: list[Promised]) -> None:
-    healed = command_process("heal", spec)
+    healed = command("heal", spec)
     assert healed.returncode == 0, healed
     a, b = folder / "a", folder / "b"
     assert differences(contents(a), contents(b)) == []

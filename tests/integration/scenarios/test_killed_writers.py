@@ -15,7 +15,7 @@ import pytest
 import volgraph
 from tests.support.paths import ROOT
 from tests.support.scenarios.brick_contents import contents, differences, without_links
-from tests.support.scenarios.killed_writer import BLOCK, block, mirror
+from tests.support.scenarios.killed_writer import BLOCK, block, mirror_at_ports
 from tests.support.scenarios.serving import Served
 
 pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("anyio_backend", ["asyncio"])]
@@ -97,7 +97,7 @@ async def killed_again_and_again(folder: Path, rounds: int, seed: int) -> int:
             acked += sum(not line.startswith("about") for line in said)
             maybe = replay(said, files)
             unequal = differences(without_links(contents(bricks[0])), without_links(contents(bricks[1])))
-            async with volgraph.open(mirror(ports)) as volume:
+            async with volgraph.open(mirror_at_ports(ports)) as volume:
                 marked = await volume.heal()
                 assert marked.clean, marked
                 seen = await found(volume)

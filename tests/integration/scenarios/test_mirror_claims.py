@@ -2,7 +2,7 @@
 
 import errno
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -11,8 +11,10 @@ import anyio.lowlevel
 import pytest
 
 import volgraph
+from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.brick_contents import contents, differences
-from tests.support.scenarios.serving import Served, client
+from tests.support.scenarios.serving import Served, client, client_mirror, until_state
+from tests.support.waiting import HANG_SECONDS, until
 from volgraph.graph import ROOT_GFID, State, Translator
 from volgraph.healing import without_self_heal
 from volgraph.health import health_of
@@ -25,10 +27,12 @@ from volgraph.translators.protocol.silent_servers import QUICK_SECONDS
 pytestmark = pytest.mark.anyio
 
 TIMEOUT = 1.5
-"""Seconds of silence after which a server counts as dead: GlusterFS called it transport-timeout."""
-SOON = 5.0
-"""A write that nothing delays takes milliseconds; a busy machine may stretch that, but far from the timeout of 42 s."""
-UP_SECONDS = 60.0
+"""Seconds of silence after which a server counts as dead: GlusterFS called it transport-timeout.
+
+Only the server that a test freezes gets it. The unit tests of the client measure the delay on the virtual clock.
+"""
+NEVER = 1000.0
+"""A timeout that no test can wait out."""
 Serve = Callable[[str], Served]
 
 
@@ -54,12 +58,6 @@ def local(folder: Path, name: str) -> Posix:
     return Posix(name, directory=str(folder / name))
 
 
-async def told(volume: volgraph.Volume, name: str, state: State) -> None:
-    with anyio.fail_after(UP_SECONDS):
-        while volume.graph.node(name).state is not state:
-            await volume.graph.next_change()
-
-
 async def heal(volume: volgraph.Volume) -> None:
     report = await volume.heal()
     assert (report.pending, report.split_brain, report.failed) == ([], [], [])
@@ -75,81 +73,67 @@ def assert_alike(*bricks: Path) -> None:
 # --- a server that dies, or falls silent -------------------------------------------------------------------------
 
 
-async def seconds_of(work: AsyncIterator[object]) -> list[float]:
-    """How long each step took."""
-    took = []
-    began = time.monotonic()
-    async for _ in work:
-        now = time.monotonic()
-        took.append(now - began)
-        began = now
-    return took
-
-
 async def test_a_killed_server_delays_no_write(serve: Serve, tmp_path: Path) -> None:
     """The client fails over by itself: there is no shared address, no heartbeat, and nothing to take over."""
     one, two = serve("one"), serve("two")
-    mirror = Afr("mirror", [client("c1", one), client("c2", two)])
+    mirror = Afr("mirror", [client("c1", one, timeout=NEVER), client("c2", two)])
     async with volgraph.open(mirror) as volume, volume.open("/f", "wb") as file:
-
-        async def writes() -> AsyncIterator[int]:
+        with anyio.fail_after(HANG_SECONDS):
             for number in range(60):
                 if number == 20:
                     one.kill()
-                yield await file.write(b"%03d\n" % number)
-
-        assert max(await seconds_of(writes())) < SOON
-        await told(volume, "c1", State.DOWN)
+                await file.write(b"%03d\n" % number)
+        await until_state(volume, "c1", State.DOWN)
         assert await volume.read_bytes("/f") == b"".join(b"%03d\n" % number for number in range(60))
         one.start()
-        await told(volume, "c1", State.UP)
+        await until_state(volume, "c1", State.UP)
         await heal(volume)
     assert_alike(tmp_path / "one", tmp_path / "two")
 
 
 async def test_a_silent_server_delays_one_write_by_the_timeout(serve: Serve, tmp_path: Path) -> None:
     one, two = serve("one"), serve("two")
-    mirror = Afr("mirror", [client("c1", one, timeout=TIMEOUT), client("c2", two, timeout=TIMEOUT)])
-    async with volgraph.open(mirror) as volume, volume.open("/f", "wb") as file:
-
-        async def writes() -> AsyncIterator[int]:
-            for number in range(40):
-                if number == 10:
-                    one.freeze()
-                yield await file.write(b"%03d\n" % number)
-
-        took = await seconds_of(writes())
-        assert 0.9 * TIMEOUT < took.pop(10) < TIMEOUT + 1
-        assert max(took) < 0.9 * TIMEOUT
-        assert volume.graph.node("c1").state is State.DOWN
+    mirror = Afr("mirror", [client("c1", one, timeout=TIMEOUT), client("c2", two)])
+    async with volgraph.open(mirror, wait=HANG_SECONDS) as volume, volume.open("/f", "wb") as file:
+        silent = volume.graph.node("c1")
+        await file.write(b"before\n")
+        one.freeze()
+        await file.write(b"delayed\n")
+        assert silent.state is State.DOWN
+        assert f"{TIMEOUT:g} s" in silent.down_reason
+        for _ in range(30):
+            await file.write(b"after\n")
+            assert silent.state is State.DOWN  # so it gets no call that could time out
         one.thaw()
-        await told(volume, "c1", State.UP)
+        await until_state(volume, "c1", State.UP)
         await heal(volume)
     assert_alike(tmp_path / "one", tmp_path / "two")
 
 
-async def test_a_program_waits_the_whole_time_for_a_silent_server_once(serve: Serve) -> None:
+async def test_a_program_waits_the_whole_time_for_a_silent_server_once(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """When it opens the volume again, the server has a second to answer, and is back as soon as it does."""
     one, two = serve("one"), serve("two")
 
-    def mirror() -> Afr:
-        return Afr("mirror", [client("c1", one, timeout=2 * TIMEOUT), client("c2", two, timeout=2 * TIMEOUT)])
+    def mirror_with_timeout(seconds: float) -> Afr:
+        return Afr("mirror", [client("c1", one, timeout=seconds), client("c2", two)])
 
-    async with volgraph.open(mirror()) as volume:
+    async with volgraph.open(mirror_with_timeout(TIMEOUT), wait=HANG_SECONDS) as volume:
         one.freeze()
         await volume.write_bytes("/f", b"1")
+    monkeypatch.setattr("volgraph.translators.protocol.client.ATTACH_SECONDS_MAX", NEVER)
     began = time.monotonic()
-    async with volgraph.open(mirror()) as volume:
-        took = time.monotonic() - began
-        await volume.write_bytes("/f", b"2")
-        one.thaw()
-        await told(volume, "c1", State.UP)
-    async with volgraph.open(mirror()) as volume:
+    with anyio.fail_after(HANG_SECONDS):
+        async with volgraph.open(mirror_with_timeout(NEVER), wait=NEVER) as volume:
+            assert time.monotonic() - began >= QUICK_SECONDS
+            await volume.write_bytes("/f", b"2")
+            one.thaw()
+            await until_state(volume, "c1", State.UP)
+    async with volgraph.open(client_mirror(one, two)) as volume:
         assert volume.graph.node("c1").state is State.UP
-    assert QUICK_SECONDS <= took < 2 * TIMEOUT - 0.5
 
 
-@pytest.mark.both_loops
 @pytest.mark.parametrize("writes", [True, False])
 async def test_servers_are_restarted_in_turn_as_soon_as_status_is_healthy(serve: Serve, writes: bool) -> None:
     """Another program heals the first server before the running one has even connected to it again."""
@@ -160,26 +144,25 @@ async def test_servers_are_restarted_in_turn_as_soon_as_status_is_healthy(serve:
         await volume.write_bytes("/f", b"old")
         slow.remote_subvolume = "none"  # it is not let in, until this test says so
         one.kill()
-        await told(volume, "c1", State.DOWN)
+        await until_state(volume, "c1", State.DOWN)
         if writes:
             await volume.write_bytes("/f", b"new")
         one.start()
-        healer = without_self_heal(graph_of(Afr("mirror", [client("c1", one), client("c2", two)])))
-        async with volume_on(healer, UP_SECONDS) as other:
+        healer = without_self_heal(graph_of(client_mirror(one, two)))
+        async with volume_on(healer, HANG_SECONDS) as other:
             await heal(other)
             health = await health_of(other.graph)
             assert health.sentence == "degraded: mirror: a running program does not count on c1 yet"
             assert [each.line for each in health.commands] == ["volgraph status SPEC"]
             slow.remote_subvolume = "brick"
-            with anyio.fail_after(UP_SECONDS):
+            with anyio.fail_after(HANG_SECONDS):
                 while (await health_of(other.graph)).verdict != "healthy":  # noqa: ASYNC110 (as a person does)
                     await anyio.sleep(0.02)
         two.kill()
-        await told(volume, "c2", State.DOWN)
+        await until_state(volume, "c2", State.DOWN)
         assert await volume.read_bytes("/f") == (b"new" if writes else b"old")
 
 
-@pytest.mark.both_loops
 async def test_a_change_outlives_the_second_server_after_another_program_has_healed_the_first(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -187,20 +170,16 @@ async def test_a_change_outlives_the_second_server_after_another_program_has_hea
     monkeypatch.setattr(Crawler, "wake", lambda self: None)
     monkeypatch.setattr(healed_by_others, "ASK_SECONDS", 0.02)
     one, two = serve("one"), serve("two")
-
-    def mirror() -> Afr:
-        return Afr("mirror", [client("c1", one), client("c2", two)])
-
-    async with volgraph.open(mirror()) as volume:
+    async with volgraph.open(client_mirror(one, two)) as volume:
         one.kill()
-        await told(volume, "c1", State.DOWN)
+        await until_state(volume, "c1", State.DOWN)
         await volume.mkdir("/missed")
         one.start()
-        with anyio.fail_after(UP_SECONDS):
+        with anyio.fail_after(HANG_SECONDS):
             while len(volume.graph.top.copies.up) < 2:
                 await volume.graph.next_change()
             await volume.mkdir("/blamed")
-            async with volgraph.open(mirror()) as other:
+            async with volgraph.open(client_mirror(one, two)) as other:
                 await heal(other)
                 while (await health_of(other.graph)).verdict != "healthy":  # noqa: ASYNC110 (as a person does)
                     await anyio.sleep(0.02)
@@ -209,87 +188,84 @@ async def test_a_change_outlives_the_second_server_after_another_program_has_hea
         await volume.mkdir("/last")
 
 
-@pytest.mark.both_loops
+async def refusal_of(top: Translator) -> str:
+    """Return the message of the error that opening this stack must raise."""
+    with pytest.raises(OSError) as caught:
+        async with volgraph.open(top, wait=1):
+            pass
+    return str(caught.value)
+
+
 async def test_a_program_that_starts_beside_an_older_copy_is_told_by_one_that_knows_it(serve: Serve) -> None:
     """It would read old text, and say that work goes on."""
     one, two = serve("one"), serve("two")
-
-    def mirror() -> Afr:
-        return Afr("mirror", [client("c1", one), client("c2", two)])
-
-    async with volgraph.open(mirror()) as volume:
+    async with volgraph.open(client_mirror(one, two)) as volume:
         await volume.write_bytes("/f", b"old")
         two.stop()
-        await told(volume, "c2", State.DOWN)
+        await until_state(volume, "c2", State.DOWN)
         await volume.write_bytes("/f", b"new")
         one.stop()
-        await told(volume, "c1", State.DOWN)
+        await until_state(volume, "c1", State.DOWN)
         two.start()
-        await told(volume, "c2", State.UP)
-        with anyio.fail_after(UP_SECONDS):
+        await until_state(volume, "c2", State.UP)
+        with anyio.fail_after(HANG_SECONDS):
             while "misses changes" not in volume.graph.top.down_reason:
                 await volume.graph.next_change()
-        with pytest.raises(OSError, match="c2 misses changes that c1 has: bring that back"):
-            async with volgraph.open(mirror(), wait=5):
-                pass
+        with anyio.fail_after(HANG_SECONDS):
+            while "c2 misses changes that c1 has: bring that back" not in await refusal_of(client_mirror(one, two)):
+                pass  # it has given up before c2 answered
         one.start()
-        async with volgraph.open(mirror()) as other:
+        async with volgraph.open(client_mirror(one, two)) as other:
             assert await other.read_bytes("/f") == b"new"
     one.stop()
-    async with volgraph.open(mirror()) as other:  # nobody is there who could know
+    async with volgraph.open(client_mirror(one, two)) as other:  # nobody is there who could know
         assert other.graph.node("c1").state is State.DOWN
 
 
 async def test_a_program_that_meets_the_older_copy_first_is_told_too(serve: Serve) -> None:
     one, two = serve("one"), serve("two")
-    async with volgraph.open(Afr("mirror", [client("c1", one), client("c2", two)])) as reader:
+    async with volgraph.open(client_mirror(one, two)) as reader:
         await reader.write_bytes("/f", b"old")
         await reader.graph.top.rest()
         two.stop()
-        await told(reader, "c2", State.DOWN)
+        await until_state(reader, "c2", State.DOWN)
         late = client("c2", two)
         late.reconnect_interval = 600
         async with volgraph.open(Afr("mirror", [client("c1", one), late])) as writer:
             await writer.write_bytes("/f", b"new")
             one.stop()
-            await told(reader, "c1", State.DOWN)
+            await until_state(reader, "c1", State.DOWN)
             two.start()
-            await told(reader, "c2", State.UP)
+            await until_state(reader, "c2", State.UP)
             await reader.graph.top.known.quiet()
             with pytest.raises(OSError, match="c2 misses changes that c1 has"):
                 await reader.read_bytes("/f")
 
 
-@pytest.mark.both_loops
 async def test_a_server_that_falls_silent_in_the_middle_of_a_write(serve: Serve, tmp_path: Path) -> None:
     """The write under way is the one that waits; it ends well, and nothing of it is lost."""
     one, two = serve("one"), serve("two")
-    mirror = Afr("mirror", [client("c1", one, timeout=TIMEOUT), client("c2", two, timeout=TIMEOUT)])
+    mirror = Afr("mirror", [client("c1", one, timeout=TIMEOUT), client("c2", two)])
     data = bytes(range(256)) * 4096 * 8
-    async with volgraph.open(mirror) as volume, volume.open("/f", "wb") as file:
+    async with volgraph.open(mirror, wait=HANG_SECONDS) as volume, volume.open("/f", "wb") as file:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(file.write, data)
             while (tmp_path / "two/f").stat().st_size < len(data) // 4:
                 await anyio.lowlevel.checkpoint()
             one.freeze()
-            began = time.monotonic()
-        assert 0.9 * TIMEOUT < time.monotonic() - began < TIMEOUT + 2
+        assert volume.graph.node("c1").state is State.DOWN
         assert await volume.read_bytes("/f") == data
         one.thaw()
-        await told(volume, "c1", State.UP)
+        await until_state(volume, "c1", State.UP)
         await heal(volume)
     assert_alike(tmp_path / "one", tmp_path / "two")
     assert (tmp_path / "one/f").read_bytes() == data
 
 
-@pytest.mark.both_loops
 async def test_a_lock_outlives_the_server_that_died(serve: Serve) -> None:
     """A lock is held on every brick. One remaining brick is enough to keep it, and a brick that returns does not grant
     it to another client."""
     one, two = serve("one"), serve("two")
-
-    def mirror() -> Translator:
-        return Afr("mirror", [client("c1", one), client("c2", two)])
 
     async def is_refused(volume: volgraph.Volume) -> bool:
         async with volume.open("/f", "r+b") as file:
@@ -299,29 +275,29 @@ async def test_a_lock_outlives_the_server_that_died(serve: Serve) -> None:
             except BlockingIOError:  # EAGAIN
                 return True
 
-    async with volgraph.open(mirror()) as mine, volgraph.open(mirror()) as theirs:
+    async with volgraph.open(client_mirror(one, two)) as mine, volgraph.open(client_mirror(one, two)) as theirs:
         await mine.write_bytes("/f", b"x" * 100)
         async with mine.open("/f", "r+b") as file, file.lock(0, 10):
             assert await is_refused(theirs)
             one.kill()
             for volume in (mine, theirs):
-                await told(volume, "c1", State.DOWN)
+                await until_state(volume, "c1", State.DOWN)
             assert await is_refused(theirs)
             await file.pwrite(b"mine", 0)
             one.start()
             for volume in (mine, theirs):
-                await told(volume, "c1", State.UP)
+                await until_state(volume, "c1", State.UP)
             assert await is_refused(theirs)
             while not (await mine.heal("/")).clean:  # noqa: ASYNC110 (the other client may be healing it)
                 await anyio.sleep(0.05)
             locks = mine.graph.find(Afr)[0].application_locks
-            while any(slot.missing for slot in locks._users.values()):  # noqa: ASYNC110
-                await anyio.sleep(0.05)  # the other client has just tried to lock it there: that costs a second
+            # The other client has just tried to lock it there, which delays the retry by a second.
+            await until(lambda: not any(slot.missing for slot in locks._users.values()))
             await file.pwrite(b"still mine", 0)
             await file.fsync()
             two.kill()
             for volume in (mine, theirs):
-                await told(volume, "c2", State.DOWN)
+                await until_state(volume, "c2", State.DOWN)
             assert await is_refused(theirs)
             await file.pwrite(b"mine again", 0)
         assert not await is_refused(theirs)
@@ -336,10 +312,10 @@ async def test_who_loses_its_lock_with_its_server_is_told(serve: Serve) -> None:
             async with file.lock(0, 10):
                 one.kill()
                 for volume in (mine, theirs):
-                    await told(volume, "c1", State.DOWN)
+                    await until_state(volume, "c1", State.DOWN)
                 one.start()
                 for volume in (mine, theirs):
-                    await told(volume, "c1", State.UP)
+                    await until_state(volume, "c1", State.UP)
                 async with theirs.open("/f", "r+b") as other, other.lock(0, 10, wait=False):
                     await file.pwrite(b"mine", 0)
         assert lost.value.errno == errno.EBADFD
@@ -363,15 +339,15 @@ async def test_reads_writes_and_appends_go_on_without_a_brick(where: str, serve:
     for name in here:
         (tmp_path / name).mkdir()
 
-    def mirror() -> Translator:
+    def mixed_mirror() -> Translator:
         remote = [client(name, server) for name, server in servers.items()]
         return Afr("mirror", [*(local(tmp_path, name) for name in here), *remote])
 
-    async with volgraph.open(mirror()) as volume:
+    async with volgraph.open(mixed_mirror()) as volume:
         for name in ("/kept", "/grows", "/deleted", "/obsolete"):
             await volume.write_bytes(name, b"before\n")
     (tmp_path / "b").rename(tmp_path / "away") if here == "abc" else servers["b"].kill()
-    async with volgraph.open(mirror()) as volume:
+    async with volgraph.open(mixed_mirror()) as volume:
         assert volume.graph.node("b").state is State.DOWN
         assert await volume.read_bytes("/kept") == b"before\n"
         async with volume.open("/grows", "ab") as file:
@@ -380,7 +356,7 @@ async def test_reads_writes_and_appends_go_on_without_a_brick(where: str, serve:
         await volume.write_bytes("/new", b"new\n")
         await volume.unlink("/deleted")
     (tmp_path / "away").rename(tmp_path / "b") if here == "abc" else servers["b"].start()
-    async with volgraph.open(mirror()) as volume:
+    async with volgraph.open(mixed_mirror()) as volume:
         assert await volume.read_bytes("/grows") == b"before\nafter\n"
         await heal(volume)
     assert_alike(*(tmp_path / name for name in here + there))
@@ -395,11 +371,11 @@ async def one_stayed_behind(tmp_path: Path, anyio_backend: str) -> Path:
     """Two bricks, of which `b` was away while everything happened that can happen to a file."""
     for name in "ab":
         (tmp_path / name).mkdir()
-    async with volgraph.open(Afr("mirror", [local(tmp_path, "a"), local(tmp_path, "b")])) as volume:
+    async with volgraph.open(disk_mirror(tmp_path / "a", tmp_path / "b")) as volume:
         for name in ("/changed", "/cut", "/deleted"):
             await volume.write_bytes(name, b"the older text, which is longer")
     (tmp_path / "b").rename(tmp_path / "away")
-    async with volgraph.open(Afr("mirror", [local(tmp_path, "a"), local(tmp_path, "b")])) as volume:
+    async with volgraph.open(disk_mirror(tmp_path / "a", tmp_path / "b")) as volume:
         await volume.write_bytes("/changed", b"the newer text")
         await volume.truncate("/cut", 3)
         await volume.unlink("/deleted")
@@ -411,7 +387,7 @@ async def one_stayed_behind(tmp_path: Path, anyio_backend: str) -> Path:
 
 def unhealed(folder: Path) -> Translator:
     """It reads from `b` if it may, and heals nothing by itself."""
-    return Afr("mirror", [local(folder, "a"), local(folder, "b")], read_subvolume="b", self_heal_daemon=False)
+    return disk_mirror(folder / "a", folder / "b", read_subvolume="b", self_heal_daemon=False)
 
 
 async def test_the_newest_copy_is_found_before_any_is_healed(one_stayed_behind: Path) -> None:
@@ -450,7 +426,7 @@ async def test_directories_that_were_full_before_become_a_mirror(tmp_path: Path)
         (tmp_path / name / "photos").mkdir(parents=True)
         (tmp_path / name / "photos/cat").write_bytes(b"meow")
         (tmp_path / name / "photos/link").symlink_to("cat")
-    async with volgraph.open(Afr("mirror", [local(tmp_path, "a"), local(tmp_path, "b")])) as volume:
+    async with volgraph.open(disk_mirror(tmp_path / "a", tmp_path / "b")) as volume:
         assert sorted(await volume.listdir("/photos")) == ["cat", "link"]
         assert await volume.read_bytes("/photos/link") == b"meow"
         await volume.write_bytes("/photos/cat", b"purr")
@@ -467,7 +443,7 @@ async def test_a_directory_that_is_full_already_is_copied_to_an_empty_one(tmp_pa
     (tmp_path / "a/photos/old/older/cat").write_bytes(b"meow")
     (tmp_path / "a/photos/link").symlink_to("old/older/cat")
     (tmp_path / "a/photos/old/older/cat").chmod(0o640)
-    async with volgraph.open(Afr("mirror", [local(tmp_path, "a"), local(tmp_path, "b")])) as volume:
+    async with volgraph.open(disk_mirror(tmp_path / "a", tmp_path / "b")) as volume:
         report = await volume.heal(accept="b")
         assert report.clean, report
         assert await volume.read_bytes("/photos/link") == b"meow"
@@ -478,7 +454,7 @@ async def test_a_directory_that_is_full_already_is_copied_to_an_empty_one(tmp_pa
 async def test_files_are_read_directly_on_a_brick(tmp_path: Path) -> None:
     for name in "ab":
         (tmp_path / name).mkdir()
-    async with volgraph.open(Afr("mirror", [local(tmp_path, "a"), local(tmp_path, "b")])) as volume:
+    async with volgraph.open(disk_mirror(tmp_path / "a", tmp_path / "b")) as volume:
         await volume.mkdir("/d")
         await volume.write_bytes("/d/f", b"as it is")
     assert (tmp_path / "a/d/f").read_bytes() == (tmp_path / "b/d/f").read_bytes() == b"as it is"

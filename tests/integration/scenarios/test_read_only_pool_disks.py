@@ -3,7 +3,6 @@
 import errno
 import os
 import shutil
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count
@@ -14,6 +13,7 @@ import pytest
 
 import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk
+from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.storage.sick import seams_with, told
 from volgraph.graph import ROOT_GFID, Call, Loc, State
 from volgraph.healing import drain, look_over
@@ -158,12 +158,15 @@ def test_an_old_state_of_the_disk_is_not_read() -> None:
 def test_below_a_mirror_the_other_copy_counts() -> None:
     os.mkdir("other")
 
-    def mirror() -> Afr:
+    def mirrored_pool() -> Afr:
         return Afr("mirror", [pool(), Posix("other", directory=os.path.abspath("other"))])
 
-    with volgraph.open_sync(mirror()) as vol:
+    with volgraph.open_sync(mirrored_pool()) as vol:
         vol.heal(accept="other")
-    with volgraph.open_sync(mirror(), seams=seams_with(ReadOnlyBelow("a"))) as vol, pytest.raises(OSError) as caught:
+    with (
+        volgraph.open_sync(mirrored_pool(), seams=seams_with(ReadOnlyBelow("a"))) as vol,
+        pytest.raises(OSError) as caught,
+    ):
         drained(vol)
     assert caught.value.errno == errno.ENOTCONN
 
@@ -263,7 +266,7 @@ def test_an_edit_on_the_repaired_disk_stays() -> None:
     with failing() as vol:
         assert drained(vol) == {}
         vol.unlink("/d/1")
-    time.sleep(0.05)
+    advance_file_clock()
     for name in ("a/d/0", "a/d/1"):
         Path(name).write_text("precious")
     with volgraph.open_sync(pool()) as vol:

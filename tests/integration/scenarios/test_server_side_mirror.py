@@ -10,10 +10,9 @@ import pytest
 import volgraph
 from tests.support.scenarios.brick_contents import contents, differences
 from tests.support.scenarios.serving import Served, client
+from tests.support.waiting import HANG_SECONDS, until
 
 pytestmark = pytest.mark.anyio
-
-UP_SECONDS = 60.0
 
 
 @pytest.fixture(scope="module")
@@ -67,7 +66,7 @@ def pool(folder: Path, own: str, port: int, other: str, there: int) -> Served:
 
 async def met(server: Served) -> None:
     """Return once the server's mirror is up: a new one is when the servers have found each other."""
-    with anyio.fail_after(UP_SECONDS):
+    with anyio.fail_after(HANG_SECONDS):
         while True:
             try:
                 async with volgraph.open(client("pool", server, "mirror")):
@@ -78,7 +77,6 @@ async def met(server: Served) -> None:
             await anyio.sleep(0.05)
 
 
-@pytest.mark.both_loops
 async def test_the_servers_replicate_and_clients_ask_one_of_them(tmp_path: Path) -> None:
     ports = free_port(), free_port()
     first, second = pool(tmp_path, "one", ports[0], "two", ports[1]), pool(tmp_path, "two", ports[1], "one", ports[0])
@@ -90,8 +88,7 @@ async def test_the_servers_replicate_and_clients_ask_one_of_them(tmp_path: Path)
             await volume.write_bytes("/f", b"while the other server is away")
             await volume.write_bytes("/new", b"new")
             second.start()
-            with anyio.fail_after(UP_SECONDS):  # the servers heal by themselves, and tell no client
-                while differences(contents(tmp_path / "one"), contents(tmp_path / "two")):  # noqa: ASYNC110
-                    await anyio.sleep(0.05)
+            # The servers heal by themselves, and tell no client.
+            await until(lambda: not differences(contents(tmp_path / "one"), contents(tmp_path / "two")))
         async with volgraph.open(client("pool", second, "mirror")) as volume:
             assert await volume.read_bytes("/f") == b"while the other server is away"

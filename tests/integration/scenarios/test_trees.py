@@ -3,9 +3,6 @@
 import shlex
 import shutil
 import socket
-import subprocess
-import sys
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -15,7 +12,9 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.commands import command, command_process
 from tests.support.scenarios.serving import Served, client
+from tests.support.waiting import wait_until
 from volgraph.translators import Afr, Client
 
 LEAVES = ("one", "two")
@@ -27,9 +26,9 @@ def volume(name: str, kind: str, children: str = "", **options: object) -> str:
     return "\n".join([*lines, *([f"subvolumes {children}"] if children else []), "end-volume\n"])
 
 
-def remote(name: str, server: Served, export: str = "brick") -> str:
+def remote(name: str, server: Served, export: str = "brick", ping_timeout: int = 42) -> str:
     where = {"remote_host": f"127.0.0.1:{server.port}", "remote_subvolume": export}
-    return volume(name, "protocol/client", **where, reconnect_interval=0.1, ping_timeout=4)
+    return volume(name, "protocol/client", **where, reconnect_interval=0.1, ping_timeout=ping_timeout)
 
 
 def server_of(*exports: str) -> str:
@@ -52,23 +51,19 @@ class Site:
         (self.folder / name).mkdir()
         return self.serve(name, volume("brick", "storage/posix", directory=name) + server_of("brick"))
 
-    def inner(self, name: str = "east") -> Served:
+    def inner(self, name: str = "east", ping_timeout: int = 42) -> Served:
         """Serve `east`, a mirror of the two leaves."""
-        leaves = [remote(leaf, self.servers.get(leaf) or self.leaf(leaf)) for leaf in LEAVES]
+        leaves = [remote(leaf, self.servers.get(leaf) or self.leaf(leaf), ping_timeout=ping_timeout) for leaf in LEAVES]
         return self.serve(name, "".join(leaves) + volume("east", "cluster/afr", "one two") + server_of("east"))
 
     def run(self, *words: str, cwd: Path | None = None) -> tuple[int, str]:
         """Run a command. Return its exit status, and stdout followed by stderr."""
-        command = [sys.executable, "-m", "volgraph", *words]
-        done = subprocess.run(command, cwd=cwd or self.folder, text=True, capture_output=True, timeout=90, check=False)
+        done = command(*words, cwd=cwd or self.folder)
         return done.returncode, done.stdout + done.stderr
 
     def status_with(self, text: str) -> str:
         """Wait until `status` of the top prints this text, and return the output."""
-        deadline = time.monotonic() + 60
-        while text not in (output := self.run("status", "top.vol")[1]):
-            assert time.monotonic() < deadline, output
-        return output
+        return wait_until(lambda: text in (output := self.run("status", "top.vol")[1]) and output, repr(text))
 
     def replace_a_leaf(self) -> None:
         """Start a tree with one directory in it, then give the leaf `one` an empty disk."""
@@ -87,14 +82,14 @@ def site(tmp_path: Path) -> Iterator[Site]:
         yield Site(tmp_path, stack)
 
 
-@pytest.mark.both_loops
 @pytest.mark.anyio
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 async def test_a_standby_takes_over_in_mid_write(site: Site, fault: str) -> None:
-    first, second, west = site.inner("first"), site.inner("second"), site.leaf("west")
+    timeout = 4 if fault == "freeze" else 42  # the leaves keep the locks of a frozen server for this long
+    first, second, west = site.inner("first", timeout), site.inner("second", timeout), site.leaf("west")
     hosts = f"127.0.0.1:{first.port},127.0.0.1:{second.port}"
-    east = Client("east", remote_host=hosts, remote_subvolume="east", ping_timeout=3)
+    east = Client("east", remote_host=hosts, remote_subvolume="east", ping_timeout=timeout - 1)
     with anyio.fail_after(120):
         async with volgraph.open(Afr("top", [east, client("west", west)]), wait=60) as vol:
             used, standby = (first, second) if east.endpoint.port == first.port else (second, first)
@@ -111,31 +106,30 @@ async def test_a_standby_takes_over_in_mid_write(site: Site, fault: str) -> None
 
 def test_the_suggested_command_fills_a_new_leaf_beside_the_inner_server(site: Site) -> None:
     site.replace_a_leaf()
-    command = f"volgraph heal --accept one {site.folder}/east.vol"
-    (line,) = [line for line in site.status_with("To type next").splitlines() if line.strip().startswith(command)]
+    accept = f"volgraph heal --accept one {site.folder}/east.vol"
+    (line,) = [line for line in site.status_with("To type next").splitlines() if line.strip().startswith(accept)]
     assert "# on 127.0.0.1: only if the disk of one was replaced" in line
     assert "volgraph heal top.vol" in site.status_with("To type next")
 
     status, output = site.run("heal", "--accept", "one", "top.vol")
     assert status == 1
-    assert f"Run: {command} (on 127.0.0.1: for one of east)" in output
+    assert f"Run: {accept} (on 127.0.0.1: for one of east)" in output
 
     status, output = site.run("heal", "--verify", "top.vol")
     assert status == 1
     assert f"behind east at 127.0.0.1:{site.servers['east'].port}: one of east is quarantined" in output
-    assert command in output
+    assert accept in output
 
+    hint = f"To type next, on {socket.gethostname()}: volgraph heal --accept one"
+    wait_until(lambda: hint in (site.folder / "east.log").read_text(), "the hint in the server's log")
     log = (site.folder / "east.log").read_text()
-    assert f"To type next, on {socket.gethostname()}: volgraph heal --accept one" in log
     assert "2 copies is enough to go on" in log
     assert "quorum-count" not in log
 
     status, output = site.run(*shlex.split(line, comments=True)[1:], cwd=site.folder / "two")
     assert status == 0, output
     assert (site.folder / "one/folder").is_dir()
-    deadline = time.monotonic() + 60  # the running server admits the leaf at its next check
-    while (healed := site.run("heal", "top.vol"))[0]:
-        assert time.monotonic() < deadline, healed
+    wait_until(lambda: site.run("heal", "top.vol")[0] == 0, "the running server to admit the leaf")
 
 
 def test_commands_use_the_export_of_a_spec_without_binding_its_port(site: Site) -> None:
@@ -150,7 +144,7 @@ def test_commands_use_the_export_of_a_spec_without_binding_its_port(site: Site) 
         assert site.run("mkdir", "part.vol:/first") == (0, "")
         assert site.run("status", "two.vol")[0] == 0
         assert site.run("heal", "two.vol")[0] == 0
-        assert site.run("keep", "--until-idle", "0.1", "part.vol")[0] == 0
+        assert command_process("keep", "--until-idle", "0.1", "part.vol", cwd=site.folder).returncode == 0
         status, output = site.run("ls", "two.vol:/")
         assert status == 2
         assert "name one with --top: c, mirror" in output

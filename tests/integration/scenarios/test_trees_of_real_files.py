@@ -4,25 +4,23 @@ the disks themselves are compared."""
 from collections.abc import Iterable
 from pathlib import Path
 
-import anyio
 import pytest
 
 import volgraph
 from tests.support.cases import soak
 from tests.support.scenarios.brick_contents import contents
 from tests.support.scenarios.real_trees import LocalFiles, Plan, make_tree, plan
-from tests.support.scenarios.serving import Served
+from tests.support.scenarios.serving import Served, client, until_state
 from tests.support.scenarios.shapes import SHAPES, Shape
 from volgraph.graph import State, Translator
 from volgraph.opening import loop_options
-from volgraph.translators import Afr, Client, Posix
+from volgraph.translators import Afr, Posix
 
 pytestmark = pytest.mark.anyio
 
 FILES = {"mirror": 300}
 SOME_FILES, FEW_FILES = 100, 60
 TREE = b"/tree/"
-UP_SECONDS = 60.0
 LIKE_THE_COMMANDS = pytest.param(("asyncio", loop_options()), id="asyncio")
 """With uvloop where it is installed, as the commands run."""
 
@@ -30,12 +28,6 @@ LIKE_THE_COMMANDS = pytest.param(("asyncio", loop_options()), id="asyncio")
 def local(folder: Path, names: Iterable[str]) -> dict[str, Translator]:
     """Bricks of this process."""
     return {name: Posix(name, directory=str(folder / name)) for name in names}
-
-
-def remote(name: str, server: Served) -> Client:
-    return Client(
-        name, remote_host="127.0.0.1", remote_port=server.port, remote_subvolume="brick", reconnect_interval=0.05
-    )
 
 
 class Expected:
@@ -66,12 +58,6 @@ def made(folder: Path, shape: Shape) -> None:
         (folder / name).mkdir()
 
 
-async def told(volume: volgraph.Volume, name: str, state: State) -> None:
-    with anyio.fail_after(UP_SECONDS):
-        while volume.graph.node(name).state is not state:
-            await volume.graph.next_change()
-
-
 async def at_rest(afrs: list[Afr]) -> None:
     """Directories stay marked for a while, for changes to come. And a healer that looks at them sets marks in the afrs
     below it, for a moment."""
@@ -89,16 +75,16 @@ async def test_a_served_brick_is_killed_and_its_tree_heals(kind: str, tmp_path: 
     shape, expected, lost = SHAPES[kind], Expected(tmp_path / "expected", FILES.get(kind, SOME_FILES)), "a"
     made(tmp_path, shape)
     with Served.brick(tmp_path / lost) as server:
-        bricks = local(tmp_path, shape.bricks) | {lost: remote(lost, server)}
+        bricks = local(tmp_path, shape.bricks) | {lost: client(lost, server)}
         async with volgraph.open(shape.build(bricks)) as volume:
             await expected.fill(volume)
             await at_rest(volume.graph.find(Afr))
             assert expected.wrong(shape, tmp_path) == []
             server.kill()
-            await told(volume, lost, State.DOWN)
+            await until_state(volume, lost, State.DOWN)
             await expected.change(volume)
             server.start()
-            await told(volume, lost, State.UP)
+            await until_state(volume, lost, State.UP)
             report = await volume.heal()
             assert (report.pending, report.split_brain, report.failed) == ([], [], [])
     assert expected.wrong(shape, tmp_path) == []

@@ -3,7 +3,6 @@
 import errno
 import os
 import subprocess
-import sys
 from functools import partial
 from pathlib import Path
 
@@ -11,7 +10,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.commands import Run
+from tests.support.commands import Run, command
 from volgraph.command import main
 from volgraph.healing import drain, look_over
 from volgraph.translators import Afr, Posix, Unify
@@ -192,8 +191,7 @@ def test_a_lost_namespace_is_built_anew_from_the_disks(folder: Path) -> None:
     (folder / "all.vol").write_text(SPEC)
     with volgraph.open_sync(joined(folder)) as volume, pytest.raises(OSError, match="heal --adopt"):
         volume.listdir("/")
-    command = [sys.executable, "-m", "volgraph", "heal", "--adopt", "all.vol"]
-    subprocess.run(command, cwd=folder, check=True, capture_output=True)
+    assert command("heal", "--adopt", "all.vol", cwd=folder).returncode == 0
     with volgraph.open_sync(joined(folder)) as volume:
         assert {name: volume.read_bytes(f"/{name}") for name in volume.listdir("/")} == {
             str(number): b"%d" % number for number in range(10)
@@ -213,18 +211,17 @@ def test_new_ext4_disks_make_a_new_volume(tmp_path: Path, with_it: tuple[str, ..
         assert volume.read_bytes("/f") == b"1"
         assert volume.listdir("/") == ["f"]
     (tmp_path / "pool.vol").write_text(SPEC)
-    for command in (["heal", "--adopt", "pool.vol"], ["drain", "pool.vol", "a"]):
-        ran = subprocess.run(
-            [sys.executable, "-m", "volgraph", *command], cwd=tmp_path, capture_output=True, text=True, check=False
-        )
+    for words in (["heal", "--adopt", "pool.vol"], ["drain", "pool.vol", "a"]):
+        ran = command(*words, cwd=tmp_path)
         assert "lost+found" not in ran.stdout + ran.stderr
         assert ran.returncode == 0
 
 
 def status(folder: Path) -> str:
     (folder / "all.vol").write_text(SPEC)
-    command = [sys.executable, "-m", "volgraph", "status", "all.vol"]
-    return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True).stdout
+    done = command("status", "all.vol", cwd=folder)
+    assert done.returncode == 0, done
+    return done.stdout
 
 
 def test_status_tells_of_a_lost_namespace_and_of_a_disk_that_is_being_emptied(folder: Path) -> None:
@@ -234,16 +231,13 @@ def test_status_tells_of_a_lost_namespace_and_of_a_disk_that_is_being_emptied(fo
     (folder / "names").rename(folder / "blank")
     (folder / "lost").rename(folder / "names")
     assert status(folder).startswith("healthy")
-    subprocess.run(
-        [sys.executable, "-m", "volgraph", "drain", "all.vol", "a"], cwd=folder, capture_output=True, check=True
-    )
+    assert command("drain", "all.vol", "a", cwd=folder).returncode == 0
     assert "volgraph drain --undo all.vol a" in status(folder)
 
 
-def volgraph_on(folder: Path, spec: str, *command: str) -> subprocess.CompletedProcess[str]:
+def volgraph_on(folder: Path, spec: str, *words: str) -> subprocess.CompletedProcess[str]:
     (folder / "some.vol").write_text(spec)
-    command = (sys.executable, "-m", "volgraph", *command)
-    return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    return command(*words, cwd=folder)
 
 
 WITHOUT_B = SPEC.replace("subvolumes a b", "subvolumes a")
@@ -274,8 +268,7 @@ def test_a_disk_with_files_that_the_spec_does_not_name_is_missed(folder: Path) -
 
 def test_an_unknown_disk_is_answered_with_those_of_the_volume(folder: Path) -> None:
     (folder / "all.vol").write_text(SPEC)
-    command = [sys.executable, "-m", "volgraph", "heal", "all.vol", "--accept", "bb"]
-    wrong = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    wrong = command("heal", "all.vol", "--accept", "bb", cwd=folder)
     assert "no cluster/unify has a child 'bb': write one of a, b" in wrong.stderr
 
 
@@ -284,17 +277,12 @@ def test_status_tells_of_lost_files_until_their_names_are_removed(folder: Path) 
     (folder / "b").rename(folder / "dead")
     (folder / "b").mkdir()
     (folder / "all.vol").write_text(SPEC)
-
-    def heal(*options: str) -> None:
-        command = [sys.executable, "-m", "volgraph", "heal", "all.vol", *options]
-        subprocess.run(command, cwd=folder, capture_output=True, check=False)
-
-    heal("--accept", "b")
+    command("heal", "all.vol", "--accept", "b", cwd=folder)
     assert "files may be lost" in status(folder)
     with volgraph.open_sync(joined(folder)) as volume:
         for name in lost:
             volume.unlink(f"/{name}")
-    heal()
+    command("heal", "all.vol", cwd=folder)
     assert status(folder).startswith("healthy")
 
 

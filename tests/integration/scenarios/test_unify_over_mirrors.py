@@ -3,7 +3,6 @@ and a photo with a single copy is told of."""
 
 import os
 import shutil
-import time
 from pathlib import Path
 
 import fsspec
@@ -13,6 +12,7 @@ import volgraph
 from tests.support.attaching.scene import program
 from tests.support.commands import Run
 from tests.support.gluster.volfiles import volume
+from tests.support.scenarios.file_clock import advance_file_clock
 from volgraph.command import main
 
 DISKS = ("red", "blue", "black", "white", "names")
@@ -55,7 +55,7 @@ def only_the_older_copy_is_here() -> None:
 @pytest.mark.parametrize("seen_by_mirror", [False, True])
 def test_a_photo_that_is_saved_anew_on_both_disks_is_the_photo(seen_by_mirror: bool) -> None:
     put(one_jpg=b"old")
-    time.sleep(0.02)  # the times of a disk are coarse
+    advance_file_clock()
     for disk in ("red", "blue"):
         Path(disk, "saving").write_bytes(b"saved anew")
         Path(disk, "saving").rename(Path(disk, "one.jpg"))

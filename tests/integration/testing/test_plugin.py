@@ -164,8 +164,10 @@ def test_what_play_and_sweep_have_found_is_told_below_a_failed_assert(tmp_path):
 def test_a_search_of_nothing_is_refused_and_a_short_one_says_so(tmp_path):
     (tmp_path / "test_it.py").write_text(BROKEN)
 
-    assert "1 passed, 1 warning" in pytest_says(tmp_path, "--volgraph-scenes=1")
-    assert "--volgraph-scenes=1 has cut survives() short" in pytest_says(tmp_path, "--volgraph-scenes=1")
+    short = pytest_says(tmp_path, "--volgraph-scenes=1")
+
+    assert "1 passed, 1 warning" in short
+    assert "--volgraph-scenes=1 has cut survives() short" in short
     assert "passed" not in pytest_says(tmp_path, "--volgraph-scenes=0")
 
 

@@ -1,15 +1,12 @@
 """A mirror of two folders, and programs that have it open in processes of their own."""
 
-import io
-import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from contextlib import contextmanager
 from pathlib import Path
-from unittest import mock
 
-from volgraph.command import main
+from tests.support.waiting import HANG_SECONDS
 
 SPEC = """
 volume a
@@ -75,7 +72,7 @@ class Program:
         """Let it close the volume. Returns its exit status."""
         assert self.process.stdin is not None
         self.process.stdin.close()
-        return self.process.wait(60)
+        return self.process.wait(HANG_SECONDS)
 
     def leave(self) -> None:
         """Kill it if it still runs."""
@@ -95,24 +92,6 @@ def program(spec: str, before: str = "") -> Iterator[Program]:
             assert started.end() == 0
     finally:
         started.leave()
-
-
-def command(*words: str) -> subprocess.CompletedProcess[str]:
-    """Run `volgraph` in this process: to start one takes longer than what the command does."""
-    printed, told = (io.TextIOWrapper(io.BytesIO(), "utf-8") for _ in range(2))
-    with redirect_stdout(printed), redirect_stderr(told), mock.patch.dict(os.environ, COLUMNS="200"):
-        status = main(words)
-    texts = []
-    for stream in (printed, told):
-        stream.seek(0)
-        texts.append(stream.read())
-    return subprocess.CompletedProcess(words, status, *texts)
-
-
-def command_process(*words: str) -> subprocess.CompletedProcess[str]:
-    """Run `volgraph` as a person does."""
-    line = [sys.executable, "-m", "volgraph", *words]
-    return subprocess.run(line, capture_output=True, text=True, timeout=60, env={**os.environ, "COLUMNS": "200"})
 
 
 STRANGER = """

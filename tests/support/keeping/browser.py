@@ -10,13 +10,14 @@ import os
 import shlex
 import shutil
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import attrs
+
+from tests.support.waiting import HANG_SECONDS, wait_until
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 OPTIONS = (
@@ -45,12 +46,13 @@ class Tab:
         assert "exceptionDetails" not in answer, answer
         return answer["result"].get("value")
 
-    def wait_for(self, script: str, seconds: float = 30.0) -> None:
+    def wait_for(self, script: str) -> None:
         """Return as soon as the expression is true."""
-        end = time.monotonic() + seconds
-        while not self.evaluate(script):
-            assert time.monotonic() < end, f"not {script}, but {self.evaluate('document.body.innerText')}"
-            time.sleep(0.05)
+        try:
+            wait_until(lambda: self.evaluate(script), script)
+        except AssertionError as error:
+            error.add_note(f"the page shows: {self.evaluate('document.body.innerText')}")
+            raise
 
     def _ask(self, method: str, **parameters: object) -> Any:
         self._number += 1
@@ -92,4 +94,4 @@ def browser(folder: Path) -> Iterator[Tab]:
             yield Tab(commands, answers)
         finally:
             process.terminate()
-            process.wait(30)
+            process.wait(HANG_SECONDS)

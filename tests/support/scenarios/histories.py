@@ -17,8 +17,9 @@ from typing import Any
 import pytest
 
 import volgraph
+from tests.support.mirrors import disk_mirror
 from volgraph import HealReport, VolumeSync
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.healing.resolving import Policy
 
 Files = dict[str, bytes]
@@ -28,8 +29,7 @@ DAY = re.compile(r"(\.conflict-\w+)-\d{4}-\d\d-\d\d")
 
 
 def mirror(*disks: Path, **options: Any) -> AbstractContextManager[VolumeSync]:
-    copies = [Posix(disk.name, directory=str(disk)) for disk in disks]
-    return volgraph.open_sync(Afr("mirror", copies, self_heal_daemon=False, **options))
+    return volgraph.open_sync(disk_mirror(*disks, self_heal_daemon=False, **options))
 
 
 def synced(*disks: Path, **contents: bytes) -> None:

@@ -21,7 +21,7 @@ BLOCK = 512
 BLOCKS = 8
 
 
-def mirror(ports: list[int]) -> Afr:
+def mirror_at_ports(ports: list[int]) -> Afr:
     bricks = [
         Client(f"b{n}", remote_host="127.0.0.1", remote_port=port, remote_subvolume="brick")
         for n, port in enumerate(ports)
@@ -35,7 +35,7 @@ def block(value: int) -> bytes:
 
 async def work(ports: list[int], seed: int) -> None:
     rng, value, names = random.Random(seed), seed * 1_000_000, list[str]()
-    async with volgraph.open(mirror(ports)) as volume:
+    async with volgraph.open(mirror_at_ports(ports)) as volume:
 
         async def acked(line: str, change: object) -> None:
             print("about", line, flush=True)

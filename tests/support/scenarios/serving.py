@@ -8,12 +8,13 @@ import sys
 from pathlib import Path
 from types import TracebackType
 
+import anyio
 import attrs
 
-from volgraph.translators import Client
-
-START_SECONDS = 60.0
-STOP_SECONDS = 10.0
+from tests.support.waiting import HANG_SECONDS
+from volgraph import Volume
+from volgraph.graph import State
+from volgraph.translators import Afr, Client
 
 BRICK = """\
 volume brick
@@ -77,7 +78,7 @@ class Served:
     def _first_line(self) -> str:
         assert self.process is not None
         assert self.process.stdout is not None
-        ready, _, _ = select.select([self.process.stdout], [], [], START_SECONDS)
+        ready, _, _ = select.select([self.process.stdout], [], [], HANG_SECONDS)
         line = self.process.stdout.readline().decode() if ready else ""
         if not line.startswith("serving"):
             raise RuntimeError(f"{self.name} does not serve: " + (self.folder / f"{self.name}.log").read_text())
@@ -110,10 +111,10 @@ class Served:
         process.send_signal(number)
         process.send_signal(signal.SIGCONT)
         try:
-            process.wait(STOP_SECONDS)
+            process.wait(HANG_SECONDS)
         except subprocess.TimeoutExpired:
             process.kill()
-            process.wait(STOP_SECONDS)
+            process.wait(HANG_SECONDS)
         process.stdout.close()
 
     def __enter__(self) -> "Served":
@@ -141,3 +142,15 @@ def client(name: str, server: Served, volume: str = "brick", timeout: float = 42
         ping_timeout=timeout,
         reconnect_interval=0.05,
     )
+
+
+def client_mirror(*servers: Served, **options: object) -> Afr:
+    """Return an afr over one client per served brick. The clients are named c1, c2 and so on."""
+    return Afr("mirror", [client(f"c{number}", server) for number, server in enumerate(servers, 1)], **options)
+
+
+async def until_state(volume: Volume, name: str, state: State) -> None:
+    """Wait until the named node of the volume has this state."""
+    with anyio.fail_after(HANG_SECONDS):
+        while volume.graph.node(name).state is not state:
+            await volume.graph.next_change()

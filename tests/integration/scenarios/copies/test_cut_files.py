@@ -1,14 +1,15 @@
 """A mirror below a features/shard never makes a file of a first block alone."""
 
 import volgraph
+from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.histories import away
-from volgraph.translators import Afr, Posix, Shard
+from volgraph.translators import Shard
 
 DATA = bytes(range(250)) * 10
 
 
 def opened(*disks):
-    mirror = Afr("mirror", [Posix(disk.name, directory=str(disk)) for disk in disks], self_heal_daemon=False)
+    mirror = disk_mirror(*disks, self_heal_daemon=False)
     return volgraph.open_sync(Shard("blocks", [mirror], shard_block_size=1024))
 
 

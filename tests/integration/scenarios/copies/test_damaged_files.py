@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 import volgraph
+from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.damaged_disk import DamagedDisk
 from tests.support.scenarios.histories import away
 from tests.support.storage.sick import seams_with
 from volgraph.commands.heal import _what_helps
 from volgraph.healing import kept_out
 from volgraph.shell_words import SpecWords
-from volgraph.translators import Afr, Posix
 from volgraph.volume_sync import VolumeSync
 
 
@@ -27,8 +27,7 @@ def disk(request: pytest.FixtureRequest) -> DamagedDisk:
 
 @contextmanager
 def opened(disk: DamagedDisk, *copies: Path) -> Iterator[VolumeSync]:
-    bricks = [Posix(copy.name, directory=str(copy)) for copy in copies]
-    with volgraph.open_sync(Afr("mirror", bricks, self_heal_daemon=False), seams=seams_with(disk)) as volume:
+    with volgraph.open_sync(disk_mirror(*copies, self_heal_daemon=False), seams=seams_with(disk)) as volume:
         yield volume
 
 

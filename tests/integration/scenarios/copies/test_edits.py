@@ -3,7 +3,6 @@ anything but an edit."""
 
 import os
 import shutil
-import signal
 import sqlite3
 import subprocess
 import time
@@ -14,6 +13,7 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.scenarios.histories import (
     SAVING,
     Save,
@@ -32,6 +32,7 @@ from tests.support.scenarios.serving import Served, client
 from volgraph import HealReport
 from volgraph.graph import ROOT_GFID
 from volgraph.graph.last_equal import Equality, Look
+from volgraph.graph.seams import Clock
 from volgraph.healing import forget
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.healing import comparing, counted_edits, edits
@@ -39,14 +40,14 @@ from volgraph.translators.cluster.afr.reads import without_gfid
 from volgraph.translators.storage import last_equal
 from volgraph.translators.storage.posix.last_equal import FILE_NAME
 
-REST_SECONDS = 0.3
+REST_NS = 300_000_000
 
 
 @pytest.fixture(autouse=True)
 def _files_rest_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """In place of two seconds after the last write."""
     for module in (edits, last_equal):
-        monkeypatch.setattr(module, "REST_NS", int(REST_SECONDS * 1e9))
+        monkeypatch.setattr(module, "REST_NS", REST_NS)
 
 
 def verified(*disks: Path, **contents: bytes) -> None:
@@ -255,7 +256,7 @@ def flip(path: Path, data: bytes) -> None:
 
 def test_flipped_bytes_are_healed_from_the_copy_that_fits(a: Path, b: Path) -> None:
     verified(a, b, x=b"old")
-    time.sleep(REST_SECONDS)
+    advance_file_clock(REST_NS)
     compared(a, b)
     flip(b / "x", b"olt")
     assert reasons(compared(a, b)) == {"/x": "b returned other bytes than it was given: look at that disk"}
@@ -264,7 +265,7 @@ def test_flipped_bytes_are_healed_from_the_copy_that_fits(a: Path, b: Path) -> N
 
 def test_an_edit_that_puts_the_time_back_is_a_conflict(a: Path, b: Path) -> None:
     verified(a, b, x=b"old")
-    time.sleep(REST_SECONDS)
+    advance_file_clock(REST_NS)
     compared(a, b)
     old = (b / "x").stat()
     in_place(b / "x", b"new")
@@ -323,16 +324,22 @@ def test_an_edit_after_a_write_through_the_volume_is_a_conflict(a: Path, b: Path
 
 
 def test_a_file_that_is_being_written_is_not_followed_yet(a: Path, b: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.undo()  # a busy machine may let the writer pause
+    day, sleep = 86400, Clock.sleep
+
+    async def write_while_the_heal_waits(clock: Clock, seconds: float) -> None:
+        if seconds < day / 2:
+            await sleep(clock, seconds)
+            return
+        with (b / "film").open("ab") as file:
+            file.write(b", and more")
+
     verified(a, b, film=b"old")
-    writer = subprocess.Popen(
-        ["sh", "-c", "while :; do printf 1234567890 >> film; sleep 0.1; done"], cwd=b, start_new_session=True
-    )
-    try:
+    in_place(b / "film", b"old and new")
+    with monkeypatch.context() as patch:
+        patch.setattr(edits, "REST_NS", day * 10**9)
+        patch.setattr(Clock, "sleep", write_while_the_heal_waits)
         report = compared(a, b)
-    finally:
-        os.killpg(writer.pid, signal.SIGKILL)
-        writer.wait()
+    assert "still being written on b" in report.split_brain[0].reason
     assert conflicts(report) == ["/film"]
     assert files(a) == {"film": b"old"}
     film = files(b)["film"]

@@ -7,6 +7,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.histories import common, files, healed, mirror, synced
 from volgraph.graph import Graph
 from volgraph.healing import accept
@@ -36,8 +37,7 @@ def accepted(a: Path, b: Path, join: bool = False) -> None:
     """As the command does it: the mirror may be down until then."""
 
     async def accepting() -> None:
-        copies = [Posix(disk.name, directory=str(disk)) for disk in (a, b)]
-        async with Graph(Afr("mirror", copies, self_heal_daemon=False)) as graph:
+        async with Graph(disk_mirror(a, b, self_heal_daemon=False)) as graph:
             await graph.heard_from_all(10)
             await accept(graph, "b", join)
 

@@ -6,14 +6,13 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from tests.support.commands import Run
 from tests.support.paths import ROOT
 from tests.support.scenarios.histories import away, files
-from volgraph.command import main
 
 SPEC = """
 volume a
@@ -34,29 +33,20 @@ end-volume
 """
 FILES = {f"trip/{number}": b"%d" % number * 300_000 for number in range(5)}
 
-Type = Callable[..., tuple[int, str]]
 
-
-@pytest.fixture
-def volgraph(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Type:
-    """Runs a command; gives its status, and all that it says."""
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-
-    def run(*arguments: str) -> tuple[int, str]:
-        status = main(list(arguments))
-        return status, "".join(capfd.readouterr())
-
-    return run
 
 
 @pytest.fixture(params=["xattr", "sidecar"])
-def half_filled(request: pytest.FixtureRequest, tmp_path: Path, a: Path, b: Path, volgraph: Type) -> None:
+def half_filled(request: pytest.FixtureRequest, tmp_path: Path, a: Path, b: Path, run: Run) -> None:
     """`m.vol`, whose disk b was replaced, and has two whole files and a part of the third."""
     (tmp_path / "m.vol").write_text(SPEC.format(folder=tmp_path, metadata=request.param))
     (tmp_path / "trip").mkdir()
     for name, data in FILES.items():
         (tmp_path / name).write_bytes(data)
-    assert volgraph("cp", "-r", "trip", "m.vol:/")[0] == 0
+    assert run("cp", "-r", "trip", "m.vol:/")[0] == 0
     shutil.rmtree(b)
     b.mkdir()
     program = [sys.executable, "-m", "tests.support.scenarios.killed_healer", str(a), str(b), request.param, "8"]
@@ -66,36 +56,34 @@ def half_filled(request: pytest.FixtureRequest, tmp_path: Path, a: Path, b: Path
 
 
 @pytest.mark.usefixtures("half_filled")
-def test_it_does_not_serve_alone_and_says_what_to_do(a: Path, b: Path, volgraph: Type) -> None:
+def test_it_does_not_serve_alone_and_says_what_to_do(a: Path, b: Path, run: Run) -> None:
     with away(a):
         for command in (("ls", "m.vol:/trip"), ("heal", "m.vol"), ("heal", "--accept", "b", "m.vol")):
-            status, said = volgraph(*command)
+            status, said = run(*command)
             assert status == 1
             assert "heal --forget a" in said
         assert (
             "b is kept out: it is not complete: it was being filled from a (bring back a and heal;"
-            in (volgraph("ls", "m.vol:/trip")[1])
+            in (run("ls", "m.vol:/trip")[1])
         )
-        status, said = volgraph("status", "m.vol")
+        status, said = run("status", "m.vol")
         first, last = said.partition("To type next:\n")[2].splitlines()
         assert status == 1
         assert said.count("it was being filled from a") == 1
         assert first.startswith("  volgraph heal m.vol  ")
         assert f"bring a back (mount the disk at {a}): then this finishes b" in first
         assert last == "  volgraph heal --forget a m.vol  # only if a is lost for good"
-    assert volgraph("heal", "m.vol")[0] == 0
+    assert run("heal", "m.vol")[0] == 0
     assert files(b) == files(a) == FILES
     with away(a):
-        assert volgraph("cat", "m.vol:/trip/4") == (0, FILES["trip/4"].decode())
+        assert run("cat", "m.vol:/trip/4") == (0, FILES["trip/4"].decode())
 
 
 @pytest.mark.usefixtures("half_filled")
-def test_what_is_there_can_be_used_once_the_good_disk_is_given_up(
-    tmp_path: Path, a: Path, b: Path, volgraph: Type
-) -> None:
+def test_what_is_there_can_be_used_once_the_good_disk_is_given_up(tmp_path: Path, a: Path, b: Path, run: Run) -> None:
     shutil.rmtree(a)
-    assert volgraph("heal", "--forget", "a", "m.vol")[0] == 1, "a person may not know that the other disk is not full"
-    status, said = volgraph("heal", "--forget", "a", "--anyway", "m.vol")
+    assert run("heal", "--forget", "a", "m.vol")[0] == 1, "a person may not know that the other disk is not full"
+    status, said = run("heal", "--forget", "a", "--anyway", "m.vol")
     told = [line.split(maxsplit=1)[1] for line in said.splitlines() if line.startswith("incomplete")]
 
     assert status == 0
@@ -108,19 +96,19 @@ def test_what_is_there_can_be_used_once_the_good_disk_is_given_up(
     (tmp_path / "b.vol").write_text(
         "volume b" + spec.partition("volume b")[2].replace("subvolumes a b", "subvolumes b")
     )
-    refused = {name for name in there if volgraph("cat", f"b.vol:/{name}") != (0, there[name].decode())}
+    refused = {name for name in there if run("cat", f"b.vol:/{name}") != (0, there[name].decode())}
     assert {name for name, data in FILES.items() if there[name] != data} <= refused
     for name in refused:
-        assert f"heal --resolve source=b b.vol:/{name}" in volgraph("heal", "--info", "b.vol")[1]
-        assert volgraph("heal", "--resolve", "source=b", f"b.vol:/{name}")[0] == 0
-        assert volgraph("cat", f"b.vol:/{name}") == (0, there[name].decode())
+        assert f"heal --resolve source=b b.vol:/{name}" in run("heal", "--info", "b.vol")[1]
+        assert run("heal", "--resolve", "source=b", f"b.vol:/{name}")[0] == 0
+        assert run("cat", f"b.vol:/{name}") == (0, there[name].decode())
 
 
 @pytest.mark.usefixtures("half_filled")
-def test_a_good_disk_that_was_given_up_by_mistake_brings_everything_back(a: Path, b: Path, volgraph: Type) -> None:
+def test_a_good_disk_that_was_given_up_by_mistake_brings_everything_back(a: Path, b: Path, run: Run) -> None:
     with away(a):
-        assert volgraph("heal", "--forget", "a", "--anyway", "m.vol")[0] == 0
-    status, said = volgraph("heal", "--accept", "a", "m.vol")
+        assert run("heal", "--forget", "a", "--anyway", "m.vol")[0] == 0
+    status, said = run("heal", "--accept", "a", "m.vol")
     assert (status, "conflict " in said) == (0, False), "a whole file wins over half of it"
     assert files(a) == files(b)
     assert {name: files(a)[name] for name in FILES} == FILES

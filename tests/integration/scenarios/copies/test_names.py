@@ -2,13 +2,13 @@
 
 import os
 import shutil
-import time
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.scenarios.histories import (
     SAVING,
     Save,
@@ -521,7 +521,7 @@ def test_a_file_that_is_open_keeps_its_name_when_a_heal_finds_a_rename_by_hand(a
     with mirror(a, b) as vol:
         vol.write_bytes("/m", b"precious")
         with vol.open("/m", "r+b") as file:
-            time.sleep(0.02)  # the ctime of a disk is coarse
+            advance_file_clock()
             (b / "m").rename(b / new)
             assert vol.heal(full=True).clean
             file.write(b"new data")

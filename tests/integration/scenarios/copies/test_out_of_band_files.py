@@ -4,18 +4,15 @@ import errno
 import os
 import struct
 import subprocess
-import time
 
 import anyio
 import pytest
 
 import volgraph
-from volgraph.translators import Afr, Posix
+from tests.support.mirrors import disk_mirror
+from tests.support.scenarios.file_clock import advance_file_clock
+from volgraph.graph.missed import ALIKE_NS, CLOCKS_DIFFER_NS
 from volgraph.translators.cluster.afr.healing.examining import END_BYTES
-
-
-def mirror(a, b, **options):
-    return Afr("m", [Posix("a", directory=str(a)), Posix("b", directory=str(b))], **options)
 
 
 @pytest.mark.parametrize(
@@ -33,7 +30,7 @@ def test_an_entry_that_only_a_blamed_replica_has_can_be_changed(a, b, change, le
     (b / "only-b").write_text("b")
 
     async def main():
-        async with volgraph.open(mirror(a, b)) as vol:
+        async with volgraph.open(disk_mirror(a, b)) as vol:
             await vol.read_bytes("/only-b")
             await change(vol)
             assert sorted(await vol.listdir("/")) == left
@@ -45,11 +42,11 @@ def test_an_entry_that_only_a_blamed_replica_has_can_be_changed(a, b, change, le
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may set capabilities")
 def test_a_file_that_was_renamed_on_one_brick_keeps_its_capability(a, b):
-    with volgraph.open_sync(mirror(a, b)) as vol:
+    with volgraph.open_sync(disk_mirror(a, b)) as vol:
         vol.write_bytes("/ping", b"program")
         vol.setxattr("/ping", "security.capability", struct.pack("<5I", 0x02000001, 1 << 13, 0, 0, 0))
     (b / "ping").rename(b / "ping.old")
-    with volgraph.open_sync(mirror(a, b)) as vol:
+    with volgraph.open_sync(disk_mirror(a, b)) as vol:
         assert vol.heal(verify=True).clean
     files = [brick / name for brick in (a, b) for name in ("ping", "ping.old")]
     assert [file for file in files if "security.capability" not in os.listxattr(file)] == []
@@ -57,12 +54,12 @@ def test_a_file_that_was_renamed_on_one_brick_keeps_its_capability(a, b):
 
 def put_images(a, b, middles):
     """Put files of one name, size and mtime on the bricks of a mirror, and let a first process look at them."""
-    with volgraph.open_sync(mirror(a, b)) as vol:
+    with volgraph.open_sync(disk_mirror(a, b)) as vol:
         vol.write_bytes("/other", b"text")
     for brick, middle in zip((a, b), middles, strict=True):
         (brick / "image").write_bytes(bytes(END_BYTES) + middle + bytes(END_BYTES))
         os.utime(brick / "image", (1e9, 1e9))
-    with volgraph.open_sync(mirror(a, b, self_heal_daemon=False)) as vol:
+    with volgraph.open_sync(disk_mirror(a, b, self_heal_daemon=False)) as vol:
         assert vol.stat("/image").st_size == 2 * END_BYTES + 1
         assert vol.health().verdict == "healthy"
 
@@ -85,7 +82,7 @@ USES = {
 @pytest.mark.parametrize("use", USES)
 def test_files_that_differ_only_in_the_middle_are_a_conflict_at_their_first_use(a, b, use):
     put_images(a, b, (b"a", b"b"))
-    with volgraph.open_sync(mirror(a, b, self_heal_daemon=False)) as vol:
+    with volgraph.open_sync(disk_mirror(a, b, self_heal_daemon=False)) as vol:
         with pytest.raises(OSError) as refused:
             USES[use](vol)
         assert refused.value.errno == errno.EIO
@@ -95,14 +92,14 @@ def test_files_that_differ_only_in_the_middle_are_a_conflict_at_their_first_use(
 
 def test_a_plain_heal_finds_files_that_differ_only_in_the_middle(a, b):
     put_images(a, b, (b"a", b"b"))
-    with volgraph.open_sync(mirror(a, b, self_heal_daemon=False)) as vol:
+    with volgraph.open_sync(disk_mirror(a, b, self_heal_daemon=False)) as vol:
         assert [item.path for item in vol.heal().split_brain] == [b"/image"]
 
 
 @pytest.mark.parametrize("use", [*USES, "heal"])
 def test_equal_files_are_compared_once(a, b, use):
     put_images(a, b, (b"=", b"="))
-    with volgraph.open_sync(mirror(a, b, self_heal_daemon=False)) as vol:
+    with volgraph.open_sync(disk_mirror(a, b, self_heal_daemon=False)) as vol:
         USES.get(use, lambda vol: vol.heal())(vol)
         assert vol.health().verdict == "healthy"
     for file in [*a.glob("image*"), *b.glob("image*")]:
@@ -110,22 +107,22 @@ def test_equal_files_are_compared_once(a, b, use):
 
 
 def test_an_edit_on_a_restored_disk_is_kept_although_its_directory_changed_later(a, b, tmp_path):
-    with volgraph.open_sync(mirror(a, b)) as vol:
+    with volgraph.open_sync(disk_mirror(a, b)) as vol:
         vol.mkdir("/d")
         vol.write_bytes("/d/edited", b"v1")
         vol.write_bytes("/d/untouched", b"v1")
     subprocess.run(["cp", "-a", b, tmp_path / "backup"], check=True)
-    with volgraph.open_sync(mirror(a, b)) as vol:
+    with volgraph.open_sync(disk_mirror(a, b)) as vol:
         vol.write_bytes("/d/edited", b"v2")
         vol.write_bytes("/d/untouched", b"v2")
     b.rename(tmp_path / "broken")
     subprocess.run(["cp", "-a", tmp_path / "backup", b], check=True)
-    time.sleep(1.2)  # the rule is about ctimes, which cannot be set
+    advance_file_clock(CLOCKS_DIFFER_NS + 2 * ALIKE_NS)
     (b / "d/edited").write_bytes(b"my only copy")
     os.utime(b / "d/edited", (1.6e9, 1.6e9))
-    time.sleep(0.05)
+    advance_file_clock()
     (b / "d/other").touch()
-    with volgraph.open_sync(mirror(a, b)) as vol:
+    with volgraph.open_sync(disk_mirror(a, b)) as vol:
         vol.heal(accept="b")
     assert b"my only copy" in [file.read_bytes() for file in (a / "d").iterdir()]
     assert (b / "d/untouched").read_bytes() == b"v2"

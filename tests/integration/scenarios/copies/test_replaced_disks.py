@@ -9,6 +9,7 @@ import anyio
 import pytest
 
 from tests.support.commands import Run
+from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.histories import SAVING, Save, away, common, files, healed, mirror, synced
 from tests.support.scenarios.serving import Served, mirror_of
 from volgraph import VolumeSync
@@ -16,7 +17,6 @@ from volgraph.graph import Graph
 from volgraph.healing import accept
 from volgraph.health import Health, health_of
 from volgraph.opening import missing_copies
-from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.children import predecessors
 from volgraph.translators.cluster.afr.children.identities import ID_BYTES, Identity
 from volgraph.translators.cluster.afr.children.predecessors import replaced_before
@@ -76,8 +76,7 @@ def command(run: str, a: Path, b: Path) -> Health | None:
     """`status`, or `heal --accept COPY --join`, as the commands do it: the mirror may be down."""
 
     async def running() -> Health | None:
-        copies = [Posix(disk.name, directory=str(disk)) for disk in (a, b)]
-        async with Graph(Afr("mirror", copies, self_heal_daemon=False)) as graph:
+        async with Graph(disk_mirror(a, b, self_heal_daemon=False)) as graph:
             await graph.heard_from_all(10)
             if run == "status":
                 return await health_of(graph)

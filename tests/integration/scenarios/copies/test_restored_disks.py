@@ -10,9 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.scenarios.histories import SAVING, Save, away, common, files, mirror, synced
+from volgraph.graph.last_equal import REST_NS
+from volgraph.graph.missed import ALIKE_NS, CLOCKS_DIFFER_NS
 from volgraph.healing import accept, forget
 from volgraph.translators.cluster.afr.children import older_disks
+
+CLEARLY_LATER_NS = CLOCKS_DIFFER_NS + ALIKE_NS
 
 
 def saved(disk: Path) -> Path:
@@ -170,7 +175,7 @@ def test_an_edit_on_an_old_disk_is_kept_though_the_volume_has_changed_the_file_l
         subprocess.run(["cp", "-a", backup, b], check=True)
     else:
         backup = saved(b)
-        time.sleep(1.1)  # a backup is older than the disk on which it is restored
+        advance_file_clock(CLEARLY_LATER_NS)  # a backup is older than the disk on which it is restored
     synced(a, b, another=b"makes the backup an old one")
     if returns == "as a backup of an older version":
         os.removexattr(backup, USED)
@@ -194,10 +199,10 @@ def test_an_edit_on_an_old_disk_is_kept_though_the_volume_has_changed_the_file_l
 def test_a_file_that_is_restored_after_its_handle_is_not_an_edit(a: Path, b: Path) -> None:
     synced(a, b, changed=b"old")
     backup = saved(b)
-    time.sleep(1.1)
+    advance_file_clock(CLEARLY_LATER_NS)
     synced(a, b, changed=b"today's")
     restored(backup, b)
-    time.sleep(0.02)  # a clock tick
+    advance_file_clock()
     (b / "changed").chmod((b / "changed").stat().st_mode)  # as if cp had linked it last
     (b / "added").write_bytes(b"modifies the directory")
     with mirror(a, b) as vol:
@@ -211,7 +216,7 @@ def test_an_edit_with_an_old_time_is_kept_from_a_disk_that_was_not_copied(a: Pat
     b.rename(old := b.with_suffix(".old"))
     subprocess.run(["cp", "-a", old, b], check=True)
     synced(a, b, y=b"new")
-    time.sleep(1.1)
+    advance_file_clock(CLEARLY_LATER_NS)
     put_back(old, b)
     before = (b / "x").stat().st_mtime_ns
     (b / "x").write_bytes(b"by a person")
@@ -246,7 +251,7 @@ def test_an_edit_with_an_old_time_is_kept_from_a_disk_that_was_restored_by_copyi
     synced(a, b, another=b"makes the backup an old one")
     shutil.rmtree(b)
     subprocess.run([word.format(old=backup, new=b) for word in COPYING[tool]], check=True)
-    time.sleep(0.02)  # the kernel's clock for files has ticks
+    advance_file_clock()
     (b / "d/x").write_bytes(b"by a person")
     os.utime(b / "d/x", (1e9, 1e9))
     with mirror(a, b) as vol:
@@ -277,7 +282,7 @@ def test_a_disk_of_which_most_files_were_touched_after_it_was_restored_leaves_no
     backup = saved(b)
     synced(a, b, **dict.fromkeys(names, b"new"))
     restored(backup, b)
-    time.sleep(0.02)
+    advance_file_clock()
     for name in names[:touched]:
         (b / name).chmod(0o600)
     with mirror(a, b) as vol:
@@ -310,12 +315,12 @@ def test_a_backup_without_xattrs_leaves_little_beside(a: Path, b: Path, knows: s
     they were when a heal last compared them."""
     synced(a, b, changed=b"old", saved=b"old, too", same=b"same", edited=b"old")
     if knows == "the last comparison":
-        time.sleep(2.1)  # of a file that has just been written nothing is remembered
+        advance_file_clock(REST_NS)  # of a file that has just been written nothing is remembered
         with mirror(a, b) as vol:
             assert vol.heal(verify=True).clean
     backup = saved(b)
     shutil.rmtree(b)
-    time.sleep(1.1)
+    advance_file_clock(CLEARLY_LATER_NS)
     with mirror(a, b) as vol:
         vol.write_bytes("/changed", b"new")
         vol.write_bytes("/edited", b"new")
@@ -378,10 +383,10 @@ def test_an_edit_with_an_old_time_is_kept_though_a_folder_was_renamed_on_the_res
     backup = saved(b)
     synced(a, b, other=b"new")
     restored(backup, b)
-    time.sleep(0.02)
+    advance_file_clock()
     (b / "docs/f").write_bytes(b"my edit")
     os.utime(b / "docs/f", (10**9, 10**9))
-    time.sleep(0.02)
+    advance_file_clock()
     (b / "x/album").rename(b / "x/renamed")
     with mirror(a, b) as vol:
         vol.heal(accept="b")

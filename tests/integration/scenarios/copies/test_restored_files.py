@@ -10,9 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cases import soak
 from tests.support.scenarios.histories import away, conflicts, files, healed, mirror
 
 YESTERDAY = time.time() - 86400
+LONGER, SAME_SIZE = b"of today", b"today!"  # compared with the backup
 
 
 def backup_while_away(first: Path, *others: Path) -> Path:
@@ -43,8 +45,7 @@ def require_marks_on(path: Path) -> None:
 
 
 @pytest.mark.parametrize("restore", [anew, over_the_old_ones])
-@pytest.mark.parametrize("today", [b"of today", b"today!"], ids=["longer", "same size"])
-@pytest.mark.parametrize("copies", [2, 3])
+@pytest.mark.parametrize(("today", "copies"), [soak(LONGER, 2), (SAME_SIZE, 2), (LONGER, 3), soak(SAME_SIZE, 3)])
 @pytest.mark.parametrize("reads_first", [False, True])
 def test_the_work_of_today_is_not_overwritten(a, b, c, restore, today, copies, reads_first) -> None:
     disks = (a, b, c)[:copies]

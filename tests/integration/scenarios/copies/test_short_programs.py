@@ -6,22 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support.commands import command, command_process
+from tests.support.mirrors import mirror_volfile
 from tests.support.scenarios.histories import away
 
-SPEC = """
-volume a
-  type storage/posix
-  option directory {folder}/a
-end-volume
-volume b
-  type storage/posix
-  option directory {folder}/b
-end-volume
-volume mirror
-  type cluster/afr
-  subvolumes a b
-end-volume
-"""
 PROGRAM = """
 import sys, time, volgraph
 with volgraph.open_sync(sys.argv[1]) as vol:
@@ -33,17 +21,13 @@ OLD, NEW = b"old " * 10_000_000, b"new " * 10_000_000
 
 def test_they_leave_the_old_version_whole(tmp_path: Path, a: Path, b: Path) -> None:
     (tmp_path / "film").write_bytes(OLD)
-    (tmp_path / "m.vol").write_text(SPEC.format(folder=tmp_path))
-
-    def python(*arguments: str) -> bytes:
-        return subprocess.run([sys.executable, *arguments], cwd=tmp_path, check=True, capture_output=True).stdout
-
-    python("-m", "volgraph", "cp", "film", "m.vol:/")
+    (tmp_path / "m.vol").write_text(mirror_volfile(a, b))
+    assert command("cp", "film", "m.vol:/", cwd=tmp_path).returncode == 0
     with away(b):
         (tmp_path / "film").write_bytes(NEW)
-        python("-m", "volgraph", "cp", "film", "m.vol:/")
-    python("-m", "volgraph", "ls", "m.vol")
-    python("-c", PROGRAM, "m.vol")
+        assert command("cp", "film", "m.vol:/", cwd=tmp_path).returncode == 0
+    assert command_process("ls", "m.vol", cwd=tmp_path).returncode == 0
+    subprocess.run([sys.executable, "-c", PROGRAM, "m.vol"], cwd=tmp_path, check=True)
     with away(a):
-        python("-m", "volgraph", "heal", "--forget", "a", "--anyway", "m.vol")
-        assert python("-m", "volgraph", "cat", "m.vol:/film") == OLD
+        assert command("heal", "--forget", "a", "--anyway", "m.vol", cwd=tmp_path).returncode == 0
+        assert command("cat", "m.vol:/film", cwd=tmp_path).stdout.encode() == OLD

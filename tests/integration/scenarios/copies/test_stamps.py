@@ -6,17 +6,28 @@ import sys
 from pathlib import Path
 
 import volgraph
-from volgraph.translators import Afr, Posix
+from tests.support.mirrors import disk_mirror
+from volgraph.translators import Posix
 
 SNAPSHOT_HEAL_WRITE_DIE = """
-import os, subprocess, time, volgraph
+import os, subprocess, threading, volgraph
 from volgraph.translators import Afr, Posix
+from volgraph.translators.cluster.afr.children.milestones import Milestones
+
+passed, advance = threading.Event(), Milestones._pass
+
+async def advance_and_notify(self):
+    await advance(self)
+    if os.path.exists("b/x") and not self._due:
+        passed.set()
+
+Milestones._pass = advance_and_notify
 
 bricks = [Posix(name, directory=os.path.abspath(name)) for name in "ab"]
 with volgraph.open_sync(Afr("m", bricks, self_heal_daemon=False)) as vol:
     vol.write_bytes("/x", b"x")
     vol.fsync("/")
-    time.sleep(3)
+    assert passed.wait(60)  # the snapshot must have the generation number that follows the write
     subprocess.run(["cp", "-a", "b", "snapshot"], check=True)
     vol.heal()
     with vol.open("/f", "r+b") as file:
@@ -26,27 +37,27 @@ with volgraph.open_sync(Afr("m", bricks, self_heal_daemon=False)) as vol:
 """
 
 
-def mirror(folder: Path) -> volgraph.VolumeSync:
-    return volgraph.open_sync(Afr("m", [Posix(name, directory=str(folder / name)) for name in "ab"]))
+def opened(folder: Path) -> volgraph.VolumeSync:
+    return volgraph.open_sync(disk_mirror(folder / "a", folder / "b", name="m"))
 
 
 def write_and_take_a_offline(folder: Path) -> None:
     for name in "ab":
         (folder / name).mkdir()
-    with mirror(folder) as vol:
+    with opened(folder) as vol:
         vol.write_bytes("/f", b"v1")
     (folder / "a").rename(folder / "offline")
 
 
 def contents_after_heal(folder: Path) -> list[bytes]:
-    with mirror(folder) as vol:
+    with opened(folder) as vol:
         vol.heal()
         return [vol.read_bytes(f"/{name}") for name in vol.listdir("/")]
 
 
 def test_a_write_to_a_brick_without_its_mirror_is_an_edit(tmp_path: Path) -> None:
     write_and_take_a_offline(tmp_path)
-    with mirror(tmp_path) as vol:
+    with opened(tmp_path) as vol:
         vol.unlink("/f")
     with volgraph.open_sync(Posix("a", directory=str(tmp_path / "offline"))) as vol, vol.open("/f", "ab") as file:
         file.write(b"+edit")
@@ -56,7 +67,7 @@ def test_a_write_to_a_brick_without_its_mirror_is_an_edit(tmp_path: Path) -> Non
 
 def test_the_journal_of_a_rolled_back_brick_does_not_destroy_a_later_write(tmp_path: Path) -> None:
     write_and_take_a_offline(tmp_path)
-    with mirror(tmp_path) as vol, vol.open("/f", "ab") as file:
+    with opened(tmp_path) as vol, vol.open("/f", "ab") as file:
         file.write(b"+v2")
     (tmp_path / "offline").rename(tmp_path / "a")
     subprocess.run([sys.executable, "-c", SNAPSHOT_HEAL_WRITE_DIE], cwd=tmp_path, check=True)
