@@ -365,6 +365,7 @@ async def test_a_connection_to_itself_is_refused_and_leaves_the_port_free(
 
     with socket.socket() as server:
         server.bind(address)
+    own.detach()  # uvloop 0.19 closes the descriptor without telling this object
     assert ear.lost_with == []
 
 
