@@ -104,17 +104,20 @@ pins:
 exit_unless_311 := import sys; sys.exit(sys.version_info[:2] != (3, 11))
 print_executable := import os, sys; print(os.path.realpath(sys.executable))
 
-# Prints each requirement of pyproject.toml with `==` for `>=`. The `dev` tools run no test.
+# Prints each requirement of pyproject.toml with `==` for `>=`. An extra may raise a bound. The `dev` tools run no test.
 define LOWEST_VERSIONS
 import sys, tomllib
 with open("pyproject.toml", "rb") as file:
     toml = tomllib.load(file)
 extras = toml["project"]["optional-dependencies"]
 del extras["dev"]
+lowest = {}
 for requirement in sum(extras.values(), toml["build-system"]["requires"] + toml["project"]["dependencies"]):
-    if ">=" not in requirement:
+    name, _, version = requirement.partition(">=")
+    if not version:
         sys.exit(f"pyproject.toml: {requirement} has no lower bound")
-    print(requirement.replace(">=", "==", 1))
+    lowest[name] = f"{name}=={version}"
+print("\n".join(lowest.values()))
 endef
 oldest: export LOWEST_VERSIONS := $(LOWEST_VERSIONS)
 
