@@ -16,6 +16,7 @@ from volgraph.graph.disk import Disk
 pytest.register_assert_rewrite("tests.support")
 
 # Fixtures that several tiers use. They are imported after the line above, so that their assertions are rewritten.
+from tests.support.clock import backend_options  # noqa: E402
 from tests.support.cluster.bench import made_whole  # noqa: E402, F401
 from tests.support.commands import run  # noqa: E402, F401
 from tests.support.volumes import install, mirror_folder, scratch, vol  # noqa: E402, F401
@@ -41,8 +42,11 @@ def pytest_collection() -> Iterator[None]:
 
 
 @pytest.fixture(scope="module", params=["asyncio", "trio"])
-def anyio_backend(request: pytest.FixtureRequest) -> str:
-    return str(request.param)
+def anyio_backend(request: pytest.FixtureRequest) -> str | tuple[str, dict[str, Any]]:
+    """The event loop of async tests. It has a controlled clock if their module is marked `virtual_time`."""
+    if mark := request.node.get_closest_marker("virtual_time"):
+        return request.param, backend_options(request.param, **mark.kwargs)
+    return request.param
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` deselects

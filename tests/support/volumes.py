@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.mirrors import memory_mirror
 from volgraph import Graph, Seams, Translator
 from volgraph.testing.time.network import SimNetwork
-from volgraph.translators import Afr, Client, Memory, Posix, Server, Unify
+from volgraph.translators import Client, Memory, Posix, Server, Unify
 
 PORT = 24007
 
@@ -24,10 +25,6 @@ def posix(folder: Path) -> Translator:
     return Posix("p", directory=str(folder / "brick"))
 
 
-def mirror(folder: Path) -> Translator:
-    return Afr("mirror", (Memory("a"), Memory("b")))
-
-
 def unified(folder: Path) -> Translator:
     return Unify("all", (Memory("a"), Memory("b")), namespace=Memory("names"))
 
@@ -36,7 +33,7 @@ def remote(folder: Path) -> Translator:
     return Client("far", remote_host="server", remote_port=PORT, remote_subvolume="brick")
 
 
-STACKS = {"memory": memory, "posix": posix, "mirror": mirror, "unify": unified, "remote": remote}
+STACKS = {"memory": memory, "posix": posix, "mirror": lambda _: memory_mirror(), "unify": unified, "remote": remote}
 
 
 @pytest.fixture(params=STACKS)

@@ -13,13 +13,14 @@ import anyio.lowlevel
 import pytest
 
 import volgraph
+from tests.support.clock import virtual_asyncio
 from volgraph import Graph, Seams, Translator, Volume
 from volgraph.files import File
 from volgraph.graph import Call, Loc
 from volgraph.testing.time.network import SimNetwork
 from volgraph.translators import Afr, Client, Memory, Server, Unify
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 OPEN_COUNT = "glusterfs.open-fd-count"
 TURNS_MAX = 500
@@ -239,9 +240,8 @@ async def test_a_cancelled_request_for_a_lock_is_not_granted_later(kind: str, an
         await quiet(vol, nodes)
 
 
+@virtual_asyncio
 async def test_a_native_cancellation_is_one_too() -> None:
-    if not asyncio._get_running_loop():
-        return  # trio has no other kind of cancellation
     async with cluster("remote mirror") as (vol, nodes):
         await vol.write_bytes("/f", b"text")
         async with vol.open("/f", "r+b") as holder, holder.lock():

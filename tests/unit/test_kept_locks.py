@@ -6,10 +6,10 @@ import pytest
 import volgraph
 from tests.support.gluster.our_server import our_server
 from tests.support.gluster.volfiles import volume
+from tests.support.waiting import HANG_SECONDS
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_a_blocking_call_does_not_wait_for_the_event_loop_that_it_blocks(tmp_path):
     with our_server(tmp_path) as server:
@@ -21,7 +21,7 @@ async def test_a_blocking_call_does_not_wait_for_the_event_loop_that_it_blocks(t
             async with volgraph.open(spec) as vol:
                 await vol.mkdir("/d")
                 await vol.write_bytes("/d/first", b"")
-                fs.pipe_file("/d/second", b"", timeout=10)
+                fs.pipe_file("/d/second", b"", timeout=HANG_SECONDS)
                 await vol.write_bytes("/d/third", b"")
                 assert sorted(await vol.listdir("/d")) == ["first", "second", "third"]
         finally:

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.cases import soak_except
 from tests.support.volumes import STACKS
-from tests.turns import by_turns
 from volgraph import Volume
 
 pytestmark = pytest.mark.anyio
@@ -297,13 +297,12 @@ async def outcome(answer: Any) -> Any:
         return errno.errorcode[error.errno or 0]
 
 
-def shown(call: str | tuple[Any, ...]) -> str:
-    if isinstance(call, str):  # the name of a stack
-        return call
+def shown(call: tuple[Any, ...]) -> str:
     return f"{call[0]} {' '.join(map(repr, call[1:]))}"[:60]
 
 
-@pytest.mark.parametrize(("call", "vol"), by_turns(CALLS, list(STACKS)), indirect=["vol"], ids=shown)
+@pytest.mark.parametrize("vol", soak_except(STACKS, ci=["posix", "mirror"]), indirect=True)
+@pytest.mark.parametrize("call", CALLS, ids=shown)
 async def test_a_call_answers_and_leaves_the_tree_as_it_does_on_a_directory(
     vol: Volume, tmp_path: Path, call: tuple[Any, ...]
 ) -> None:

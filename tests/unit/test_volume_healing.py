@@ -55,7 +55,7 @@ def switched(name: str) -> Switch:
     return Switch(name, (Memory(f"{name}-brick"),))
 
 
-def mirror(name: str, *children: Translator) -> Afr:
+def without_healer(name: str, *children: Translator) -> Afr:
     return Afr(name, children, self_heal_daemon=False)
 
 
@@ -73,7 +73,7 @@ async def change_without(vol: Volume, switch: Switch) -> None:
 
 async def test_what_a_brick_missed_is_pending_by_name_and_then_healed(anyio_backend: str) -> None:
     a, b = switched("a"), switched("b")
-    async with volgraph.open(mirror("m", a, b)) as vol:
+    async with volgraph.open(without_healer("m", a, b)) as vol:
         await change_without(vol, b)
         pending = await vol.pending()
         status = vol.status()
@@ -93,7 +93,7 @@ async def test_what_a_brick_missed_is_pending_by_name_and_then_healed(anyio_back
 
 async def test_healing_one_path_leaves_the_others_pending(anyio_backend: str) -> None:
     a, b = switched("a"), switched("b")
-    async with volgraph.open(mirror("m", a, b)) as vol:
+    async with volgraph.open(without_healer("m", a, b)) as vol:
         for path in ("/one", "/two"):
             await vol.write_bytes(path, b"old")
         await b.rested()
@@ -109,7 +109,7 @@ async def test_healing_one_path_leaves_the_others_pending(anyio_backend: str) ->
 
 async def test_a_child_that_is_away_leaves_its_part_pending(anyio_backend: str) -> None:
     a, b = switched("a"), switched("b")
-    async with volgraph.open(mirror("m", a, b)) as vol:
+    async with volgraph.open(without_healer("m", a, b)) as vol:
         await change_without(vol, b)
         b.turn(off=True)
         report = await vol.heal()
@@ -121,7 +121,7 @@ async def test_a_child_that_is_away_leaves_its_part_pending(anyio_backend: str) 
 async def test_a_mirror_of_mirrors_is_healed_at_every_level(anyio_backend: str) -> None:
     switches = [switched(name) for name in "abcd"]
     a, b, c, d = switches
-    left, right = mirror("left", a, b), mirror("right", c, d)
+    left, right = without_healer("left", a, b), without_healer("right", c, d)
     top = Afr("top", (left, right), self_heal_daemon=False, known_children=False)
     async with volgraph.open(top) as vol:
         await vol.write_bytes("/f", b"old")
@@ -152,7 +152,7 @@ async def test_a_volume_without_replication_has_nothing_to_heal(anyio_backend: s
 
 async def test_each_object_is_told_with_its_path_as_soon_as_it_is_healed() -> None:
     switches = [switched(name) for name in "ab"]
-    async with volgraph.open(mirror("m", *switches)) as vol:
+    async with volgraph.open(without_healer("m", *switches)) as vol:
         await switches[1].rested()
         switches[1].turn(off=True)
         await vol.makedirs("/d/e")
@@ -194,7 +194,7 @@ async def test_what_the_background_healer_mends_meanwhile_counts_as_healed(anyio
 
 
 async def test_a_rate_is_a_number_of_bytes(anyio_backend: str) -> None:
-    async with volgraph.open(mirror("m", Memory("a"), Memory("b"))) as vol:
+    async with volgraph.open(without_healer("m", Memory("a"), Memory("b"))) as vol:
         for wrong in (0, -1, float("nan")):
             with pytest.raises(OSError, match="write a number of bytes above 0"):
                 await vol.heal(rate=wrong)

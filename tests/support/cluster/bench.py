@@ -14,6 +14,7 @@ import attrs
 import pytest
 
 from tests.support.cluster.by_path import Paths
+from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import (
     ROOT_GFID,
     Call,
@@ -138,7 +139,7 @@ class Gate:
 
     async def arrival(self) -> None:
         """Return once somebody waits for an answer."""
-        with anyio.fail_after(5):
+        with anyio.fail_after(HANG_SECONDS):
             while not self._waiting:
                 await anyio.lowlevel.checkpoint()
 

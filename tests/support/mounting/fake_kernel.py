@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 import anyio
 import attrs
 
+from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Graph, Translator
 from volgraph.mounting import kernel
 from volgraph.mounting.device import Device
@@ -37,7 +38,7 @@ class FakeKernel:
         return self.numbers
 
     async def answer(self, number: int) -> bytes:
-        with anyio.fail_after(10):
+        with anyio.fail_after(HANG_SECONDS):
             await anyio.wait_readable(self.socket)
         message = self.socket.recv(1 << 20)
         length, code, answered = kernel.ANSWER.unpack_from(message)

@@ -1,7 +1,7 @@
 """Sick disks below a brick, and functions that wait for the effect."""
 
-import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, TypeVar
 
@@ -9,17 +9,18 @@ import anyio
 import anyio.to_thread
 
 from tests.proofs.power_loss.failing_disk import HangingDisk
+from tests.support.clock import jump
+from tests.support.waiting import HANG_SECONDS
+from tests.support.waiting import until as until
 from volgraph.graph import ReplyFuture, Seams, State, Translator
 from volgraph.graph.disk import Disk
 from volgraph.graph.pool import Pool
 
 R = TypeVar("R")
 
-TIMEOUT = 0.3
-SLACK = 0.2
-ROUNDS = 4
-"""Measure several times: on a busy machine one answer may be late, but not all."""
-SECONDS = 20.0
+TIMEOUT = 30.0
+"""An I/O timeout that expires only when a test advances the clock."""
+SECONDS = TIMEOUT + HANG_SECONDS
 
 
 def seams_with(disk: Disk) -> Seams:
@@ -60,7 +61,7 @@ async def told(node: Translator, state: State) -> None:
 
 async def hangs(disk: HangingDisk, count: int = 1) -> None:
     """Wait until this number of calls hang."""
-    assert await anyio.to_thread.run_sync(disk.wait_for, count)
+    assert await anyio.to_thread.run_sync(disk.wait_for, count, HANG_SECONDS)
 
 
 async def outcome(into: list[object], answer: Callable[[], Awaitable[object]]) -> None:
@@ -83,12 +84,18 @@ def _itself(answer: Awaitable[object]) -> Awaitable[object]:
     return answer
 
 
-async def until(true: Callable[[], bool]) -> None:
-    """Poll until it is true, as the work of another thread gives no event."""
-    with anyio.fail_after(SECONDS):
-        while not true():  # noqa: ASYNC110
-            await anyio.sleep(0.005)
+@asynccontextmanager
+async def timing_out(disk: HangingDisk, *names: str, calls: int = 1) -> AsyncIterator[None]:
+    """Make these system calls hang, and advance the clock by `TIMEOUT` once `calls` of them do.
 
+    The module must be marked `virtual_time(autojump=False)`.
+    """
 
-def seconds_since(start: float) -> float:
-    return time.monotonic() - start
+    async def expire() -> None:
+        await hangs(disk, calls)
+        jump(TIMEOUT)
+
+    with disk.hanging(*names):
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(expire)
+            yield

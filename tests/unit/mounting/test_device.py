@@ -12,8 +12,10 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.clock import backend_options, real_asyncio
 from tests.support.cluster.bench import Switch
 from tests.support.cluster.unify_bench import Gate
+from tests.support.mirrors import memory_mirror
 from tests.support.mounting.fake_kernel import FakeKernel, Refused, fake_kernel
 from volgraph import Translator
 from volgraph.graph import ROOT_GFID, Buffer, Loc, LockType, ReplyFuture, Written
@@ -24,9 +26,9 @@ from volgraph.translators import Afr, Memory, Posix, Unify
 
 
 @pytest.fixture(scope="module")
-def anyio_backend() -> str:
+def anyio_backend():
     """A mount needs asyncio."""
-    return "asyncio"
+    return "asyncio", backend_options("asyncio")
 
 
 @pytest.fixture
@@ -40,7 +42,6 @@ def lock(file: int, owner: int, kind: int = 1) -> bytes:
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_the_greeting_takes_only_features_that_the_kernel_offers(mount: FakeKernel) -> None:
     answer = await mount.ask(Request.INIT, kernel.INIT.pack(7, 31, 131072, kernel.POSIX_LOCKS | kernel.HANDLE_KILLPRIV))
     major, minor, ahead, features, *_ = kernel.INIT_ANSWER.unpack(answer)
@@ -50,7 +51,6 @@ async def test_the_greeting_takes_only_features_that_the_kernel_offers(mount: Fa
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_a_file_is_made_written_found_and_read(mount: FakeKernel) -> None:
     node, file = await mount.made("f")
     assert await mount.write(file, b"contents") == 8
@@ -60,7 +60,6 @@ async def test_a_file_is_made_written_found_and_read(mount: FakeKernel) -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_each_write_says_whether_it_appends(mount: FakeKernel) -> None:
     _, file = await mount.made("f")
     await mount.write(file, b"one")
@@ -70,7 +69,6 @@ async def test_each_write_says_whether_it_appends(mount: FakeKernel) -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_a_file_without_a_name_is_reached_through_its_open_fd(mount: FakeKernel) -> None:
     node, file = await mount.made("f")
     await mount.write(file, b"contents")
@@ -83,7 +81,6 @@ async def test_a_file_without_a_name_is_reached_through_its_open_fd(mount: FakeK
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_a_file_is_still_found_when_the_directory_of_its_last_hard_link_is_forgotten(mount: FakeKernel) -> None:
     node, file = await mount.made("f")
     await mount.ask(Request.RELEASE, kernel.RELEASE.pack(file, 0, 0, 0), node)
@@ -95,7 +92,7 @@ async def test_a_file_is_still_found_when_the_directory_of_its_last_hard_link_is
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
+@real_asyncio
 async def test_the_log_says_once_that_the_copies_of_a_file_differ(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -119,7 +116,6 @@ async def test_the_log_says_once_that_the_copies_of_a_file_differ(
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_an_old_handle_is_refused(mount: FakeKernel) -> None:
     node, file = await mount.made("f")
     await mount.ask(Request.RELEASE, kernel.RELEASE.pack(file, 0, 0, 0), node)
@@ -130,7 +126,6 @@ async def test_an_old_handle_is_refused(mount: FakeKernel) -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_a_listing_has_every_name_once_and_ends(mount: FakeKernel) -> None:
     for number in range(40):
         await mount.made(f"{number:02}")
@@ -150,7 +145,6 @@ async def test_a_listing_has_every_name_once_and_ends(mount: FakeKernel) -> None
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_other_requests_do_not_wait_for_a_lock_and_it_can_be_interrupted(mount: FakeKernel) -> None:
     node, file = await mount.made("f")
     await mount.ask(Request.SETLK, lock(file, 1), node)
@@ -164,13 +158,8 @@ async def test_other_requests_do_not_wait_for_a_lock_and_it_can_be_interrupted(m
     await mount.ask(Request.SETLK, lock(file, 3), node)
 
 
-def mirror() -> Translator:
-    return Afr("mirror", (Memory("a"), Memory("b")))
-
-
 @pytest.mark.anyio
-@pytest.mark.both_loops
-@pytest.mark.parametrize("top", [partial(Memory, "brick"), mirror], ids=["brick", "mirror"])
+@pytest.mark.parametrize("top", [partial(Memory, "brick"), memory_mirror], ids=["brick", "mirror"])
 async def test_an_interrupted_program_keeps_the_locks_that_it_had(top: Callable[[], Translator]) -> None:
     read, write, unlock = 0, 1, 2
     async with fake_kernel(top()) as mount:
@@ -197,7 +186,6 @@ class SlowToUnlock(Translator):
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_a_lock_that_is_taken_right_after_an_interruption_stays() -> None:
     async with fake_kernel(SlowToUnlock("slow", [Memory("brick")])) as mount:
         node, file = await mount.made("f")
@@ -215,7 +203,6 @@ async def test_a_lock_that_is_taken_right_after_an_interruption_stays() -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_what_a_mount_does_not_know(mount: FakeKernel) -> None:
     with pytest.raises(Refused, match="ENOSYS"):
         mount.numbers += 1
@@ -233,7 +220,6 @@ class Faulty(Translator):
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_a_bug_in_a_translator_is_an_error_for_one_program(caplog: pytest.LogCaptureFixture) -> None:
     async with fake_kernel(Faulty("faulty", [Memory("brick")])) as mount:
         with caplog.at_level(logging.ERROR), pytest.raises(Refused, match="EIO"):
@@ -259,7 +245,6 @@ class Late(Translator):
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_a_slow_copy_still_gets_what_was_written(monkeypatch: pytest.MonkeyPatch) -> None:
     go_on = ReplyFuture[None]()
     monkeypatch.setattr(Late, "go_on", go_on, raising=False)
@@ -291,7 +276,6 @@ class Questions(Translator):
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_a_new_file_has_no_capabilities_until_someone_sets_them() -> None:
     """The kernel asks before the first write of each file."""
     async with fake_kernel(Questions("asked", [Memory("brick")])) as mount:
@@ -309,7 +293,6 @@ async def test_a_new_file_has_no_capabilities_until_someone_sets_them() -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_a_close_waits_for_the_volume_only_if_there_is_something_to_tell() -> None:
     async with fake_kernel(Questions("asked", [Memory("brick")])) as mount:
 
@@ -340,7 +323,6 @@ def test_a_buffer_is_used_again_once_no_fop_holds_it() -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_the_directory_itself_stays_while_no_copy_can_be_reached() -> None:
     async with fake_kernel(Switch("switch", [Memory("brick")])) as mount:
         switch = mount.device.session.top
@@ -354,7 +336,6 @@ async def test_the_directory_itself_stays_while_no_copy_can_be_reached() -> None
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_a_file_whose_disk_is_away_is_moved_but_replaces_nothing() -> None:
     """As `mv` of coreutils asks for it."""
     disk = Gate("a", (Memory("brick"),))
@@ -373,7 +354,6 @@ async def test_a_file_whose_disk_is_away_is_moved_but_replaces_nothing() -> None
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_a_file_is_moved_to_a_folder_that_is_whole_only_on_a_copy_without_the_file() -> None:
     """The disks were full in turn. No copy can link the file, but a rename heals the two folders first."""
     copies = [Switch(name, (Memory(f"disk-{name}"),)) for name in "ab"]
@@ -394,7 +374,6 @@ async def test_a_file_is_moved_to_a_folder_that_is_whole_only_on_a_copy_without_
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 @pytest.mark.parametrize(("meanwhile", "left"), [("rename", {"/theirs"}), ("unlink", {"/ours"})])
 async def test_a_file_that_another_client_takes_during_a_move_keeps_one_name(meanwhile, left):
     class Overtaken(Translator):

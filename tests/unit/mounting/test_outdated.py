@@ -4,6 +4,7 @@ import anyio
 import pytest
 
 from tests.support.mounting.fake_kernel import one_of_several
+from tests.support.waiting import HANG_SECONDS, until
 from volgraph.graph import Graph, Translator
 from volgraph.mounting import kernel
 from volgraph.mounting.kernel import Request
@@ -12,13 +13,12 @@ from volgraph.translators import Memory
 
 
 @pytest.fixture(scope="module")
-def anyio_backend() -> str:
+def anyio_backend():
     """A mount needs asyncio."""
     return "asyncio"
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_no_news_comes_before_the_greeting() -> None:
     """Linux refuses it with EINVAL."""
     async with Graph(Memory("brick")) as graph, one_of_several(graph) as one, one_of_several(graph) as two:
@@ -28,7 +28,7 @@ async def test_no_news_comes_before_the_greeting() -> None:
             await anyio.sleep(0.05)
             await one.ask(Request.INIT, kernel.INIT.pack(7, 38, 0, 0))  # fails if anything else came first
             await two.made("after")
-            with anyio.fail_after(10):
+            with anyio.fail_after(HANG_SECONDS):
                 await anyio.wait_readable(one.socket)
             assert kernel.ANSWER.unpack_from(one.socket.recv(1 << 16)) == (40, kernel.INODE_OUTDATED, 0)
         finally:
@@ -49,7 +49,6 @@ class Slow(Translator):
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 @pytest.mark.parametrize(("is_written", "seconds"), [(True, 0), (False, 1)])
 async def test_an_answer_that_news_has_overtaken_is_not_cached(is_written: bool, seconds: int) -> None:
     """Else a file that another machine has just made stays empty here, and `mv` takes that for all of it."""
@@ -73,7 +72,6 @@ async def test_an_answer_that_news_has_overtaken_is_not_cached(is_written: bool,
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 async def test_news_of_an_object_that_the_kernel_does_not_have_yet_is_told_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -86,7 +84,8 @@ async def test_news_of_an_object_that_the_kernel_does_not_have_yet_is_told_again
         try:
             await two.write(file, b"text")
             await outdated.all_told()
-            await anyio.sleep(2 * AGAIN_SECONDS)
+            await until(lambda: sent.count(kernel.outdated(number)) >= 2)
+            await anyio.sleep(2 * AGAIN_SECONDS)  # a third message would be due
             await outdated.all_told()
             assert sent.count(kernel.outdated(number)) == 2
         finally:

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from tests.support.cases import soak
 from tests.support.protocol.wired import wired
 from tests.support.storage.ordinary_user import IN_MEMORY, in_a_process_of_its_own, users_folder
-from tests.turns import by_turns
 from volgraph.graph import Translator
 from volgraph.testing import check
 from volgraph.testing.contracts.conformance import contracts
@@ -47,7 +47,8 @@ async def never(bench: object) -> None:
     raise AssertionError
 
 
-@pytest.mark.parametrize(("stack", "backend"), by_turns(STACKS, ["asyncio", "trio"]))
+@pytest.mark.parametrize("backend", ["asyncio", soak("trio")])
+@pytest.mark.parametrize("stack", STACKS)
 def test_a_brick_of_an_ordinary_user_keeps_every_contract(stack: str, backend: str, record_property: Say) -> None:
     with users_folder(None if (stack, backend) == ON_DISK else IN_MEMORY) as folder:
         load_all(STACKS[stack], folder, backend)

@@ -9,7 +9,7 @@ from tests.support.cluster.fips import Fips
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
 from volgraph.translators import Afr, Memory
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 @pytest.mark.parametrize("fips", [[], ["b"], ["a", "b"]], ids=["no copy", "one copy", "both"])

@@ -13,7 +13,7 @@ from volgraph.testing.contracts.fop_bench import FopBench, at
 from volgraph.testing.contracts.permissions import permissions
 from volgraph.translators import Afr, Memory, Unify
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 STRANGER = Call(1236, 2346, lk_owner=b"stranger")
 

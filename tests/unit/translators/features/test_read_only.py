@@ -24,7 +24,6 @@ from volgraph.graph import (
     Translator,
     link,
 )
-from volgraph.testing.contracts.conformance import contracts
 from volgraph.translators import Memory, ReadOnly
 from volgraph.volspec import parse
 
@@ -142,7 +141,7 @@ def test_switched_off_it_hands_everything_on() -> None:
 
     assert isinstance(node, ReadOnly)
     assert node.read_only is False
-    testing.check(lambda child: ReadOnly("ro", [child], read_only=False), only=contracts()[::10])
+    testing.check(lambda child: ReadOnly("ro", [child], read_only=False))
 
 
 async def test_what_it_does_not_refuse_is_answered_as_the_child_answers() -> None:

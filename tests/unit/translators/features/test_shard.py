@@ -12,6 +12,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.clock import real_asyncio
 from tests.support.storage.bricks import MODES
 from volgraph.graph import (
     ROOT_GFID,
@@ -40,7 +41,7 @@ from volgraph.translators.features.shard.sizes import BLOCK_SIZE_KEY, SIZE_KEY, 
 from volgraph.translators.performance.pass_through import PassThrough
 from volgraph.translators.storage.memory import MemoryStore
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 BLOCK = 1024
 MANY = 4096
@@ -156,6 +157,7 @@ STACKS: dict[str, Callable[[Path], Translator]] = {
 
 @pytest.mark.parametrize("stack", STACKS)
 @pytest.mark.parametrize("seed", range(3))
+@real_asyncio
 async def test_a_file_in_blocks_is_like_a_row_of_bytes(stack: str, seed: int, tmp_path: Path) -> None:
     async with volgraph.open(shard(STACKS[stack](tmp_path))) as volume:
         await play([volume.graph.top], random.Random(seed), 150)
@@ -498,6 +500,7 @@ async def test_damaged_sizes_are_eio() -> None:
 
 
 @pytest.mark.skipif("xattr" not in MODES, reason="NOT RUN: GlusterFS's brick format (needs root)")
+@real_asyncio
 async def test_blocks_belong_to_root_and_serve_all_who_may_use_the_file(tmp_path: Path) -> None:
     async with volgraph.open(shard(brick := Posix("brick", directory=tmp_path))) as volume:
         top, person = volume.graph.top, Call(uid=1000, gid=1000)

@@ -113,14 +113,14 @@ def test_servers_with_each_others_directories_are_told_apart_from_disks(backend:
         network, bricks = SimNetwork(1), [Memory(name) for name in "abc"]
         server = Server("server", bricks, listen_port=PORT, auth=dict.fromkeys("abc", "*"))
 
-        def mirror(*served: str) -> Afr:
+        def mirror_of_exports(*served: str) -> Afr:
             where = {"remote_host": "server", "remote_port": PORT}
             return Afr("m", [Client(f"srv-{n}", remote_subvolume=each, **where) for n, each in enumerate(served)])
 
         async with Graph(server, simulated(1, "server", network)):
-            async with volgraph.open(mirror("a", "b", "c"), seams=simulated(1, "first", network)) as volume:
+            async with volgraph.open(mirror_of_exports("a", "b", "c"), seams=simulated(1, "first", network)) as volume:
                 await volume.mkdir("/d")
-            async with Graph(mirror("a", "c", "b"), simulated(1, "second", network)) as graph:
+            async with Graph(mirror_of_exports("a", "c", "b"), simulated(1, "second", network)) as graph:
                 await graph.heard_from_all(10)
                 health = await health_of(graph, "firm.vol")
         step = (

@@ -2,17 +2,17 @@
 
 import errno
 
-import anyio
 import pytest
 
 from tests.support.protocol.path_hints import A, B, count_messages, make, way
 from tests.support.protocol.simulated import CALL, fails
 from tests.support.protocol.wired import wired
+from tests.support.waiting import until
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Graph, Loc, ReplyFuture
 from volgraph.translators import Memory
 from volgraph.translators.protocol.wire import handshake
 
-pytestmark = [pytest.mark.anyio, pytest.mark.both_loops, pytest.mark.parametrize("anyio_backend", ["asyncio"])]
+pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("anyio_backend", ["asyncio"])]
 
 TO_B = way((A, b"a"), (NULL_GFID, b"b"))
 
@@ -56,9 +56,7 @@ async def test_a_lookup_that_has_left_is_not_shared(served):
     client, brick = served
     brick.gate, brick.asked = ReplyFuture(), 0
     earlier = client.lookup_along(CALL, TO_B)
-    with anyio.fail_after(10):
-        while brick.asked < 2:  # noqa: ASYNC110
-            await anyio.sleep(0.001)
+    await until(lambda: brick.asked >= 2)
     await brick.rename(CALL, Loc(A, ROOT_GFID, b"a"), Loc(parent=ROOT_GFID, name=b"moved"))
     client.stat(CALL, Loc(A))  # other messages wait for the end of this turn
     later = client.lookup_along(CALL, TO_B)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Graph
 from volgraph.translators import Client
 from volgraph.translators.protocol.silent_servers import NOTED_SECONDS, is_silent, note
@@ -17,7 +18,7 @@ FAR = """volume far
   option remote-host 127.0.0.1
   option remote-port {port}
   option remote-subvolume brick
-  option ping-timeout 60
+  option ping-timeout 600
 end-volume
 """
 
@@ -30,8 +31,8 @@ async def test_the_next_command_waits_one_second_for_a_minute(tmp_path: Path) ->
         async with Graph(far) as graph:
             await graph.heard_from_top(10)
             (tmp_path / "far.vol").write_text(FAR.format(port=port))
-            command = [sys.executable, "-m", "volgraph", "ls", "--wait", "60", str(tmp_path / "far.vol")]
-            told = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
+            command = [sys.executable, "-m", "volgraph", "ls", "--wait", "600", str(tmp_path / "far.vol")]
+            told = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
 
             assert "the server on 127.0.0.1 hangs" in told.stderr
             assert is_silent(far)

@@ -12,6 +12,7 @@ import pytest
 
 import volgraph
 from tests.support.protocol.authority import Authority
+from tests.support.waiting import until
 from volgraph.fetching import fetched
 from volgraph.graph import Graph, State
 from volgraph.translators import Client, Memory, Server
@@ -62,11 +63,7 @@ async def test_everything_works_through_tls(authority: Authority) -> None:
                     group.start_soon(volume.write_bytes, f"/{number}", data)
             assert {await volume.read_bytes(f"/{number}") == data for number in range(8)} == {True}
             assert server.clients == 1
-        for _ in range(100):
-            if not server.clients:
-                break
-            await anyio.sleep(0.05)
-        assert not server.clients
+        await until(lambda: not server.clients)
 
 
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "TLS"])

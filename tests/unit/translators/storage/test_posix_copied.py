@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.storage.bricks import MODES, Hand, running
-from tests.support.storage.sick import until
+from tests.support.waiting import until
 from volgraph.graph import Gfid, Loc, XattropKind
 
 pytestmark = pytest.mark.anyio

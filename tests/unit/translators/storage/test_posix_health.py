@@ -16,7 +16,8 @@ import pytest
 
 from tests.proofs.power_loss.failing_disk import HangingDisk, SickDisk
 from tests.support.storage.bricks import Hand, fails, in_both_modes, running
-from tests.support.storage.sick import SECONDS, outcomes, seams_with, told, until
+from tests.support.storage.sick import SECONDS, TIMEOUT, outcomes, seams_with, timing_out, told
+from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, Call, Flock, Graph, Loc, LockCommand, LockType, State, XattropKind
 from volgraph.graph.disk import Disk
 from volgraph.translators import Afr, Posix
@@ -25,7 +26,7 @@ from volgraph.translators.storage.posix.health import LOOK_SECONDS
 from volgraph.translators.storage.posix.mounts import DISKS
 from volgraph.translators.storage.posix.unmounted import NO_COPY
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
 
 
 # --- the health check -------------------------------------------------------------------------------------------------
@@ -139,8 +140,8 @@ async def test_an_fd_through_which_a_lock_was_held_when_the_brick_went_down_is_g
 
 async def test_a_check_that_is_late_takes_the_brick_down_and_is_waited_for(tmp_path: Path) -> None:
     disk = HangingDisk(tmp_path)
-    async with running(tmp_path, "auto", seams_with(disk), health_check_timeout=0.05, **OFTEN) as hand:
-        with disk.hanging("fdatasync"):
+    async with running(tmp_path, "auto", seams_with(disk), health_check_timeout=TIMEOUT, **OFTEN) as hand:
+        async with timing_out(disk, "fdatasync"):
             await told(hand.brick, State.DOWN)
             assert "health-check-timeout" in hand.brick.health
             checks = [each for each in threading.enumerate() if each.name.startswith("volgraph-pool")]
@@ -152,11 +153,12 @@ async def test_a_check_that_is_late_takes_the_brick_down_and_is_waited_for(tmp_p
 @pytest.mark.both_loops
 async def test_calls_do_not_wait_for_a_disk_that_hangs_when_they_look_at_it_again(tmp_path: Path) -> None:
     disk = HangingDisk(tmp_path)
-    async with running(tmp_path, "auto", seams_with(disk), health_check_timeout=0.05, **OFTEN) as hand:
-        with disk.hanging("fdatasync"):
+    async with running(tmp_path, "auto", seams_with(disk), health_check_timeout=TIMEOUT, **OFTEN) as hand:
+        await hand.names()
+        async with timing_out(disk, "fdatasync"):
             await told(hand.brick, State.DOWN)
-            with anyio.fail_after(3 * LOOK_SECONDS):
-                for _ in range(10):
+            with anyio.fail_after(TIMEOUT):  # which would expire if each call waited
+                for _ in range(int(2 * TIMEOUT / LOOK_SECONDS)):
                     await hand.brick.look_again()
 
 
@@ -164,10 +166,10 @@ async def test_calls_do_not_wait_for_a_disk_that_hangs_when_they_look_at_it_agai
 async def test_an_fsync_that_hangs_is_answered_when_the_brick_goes_down(tmp_path: Path) -> None:
     disk = HangingDisk(tmp_path)
     seams = seams_with(disk)
-    async with running(tmp_path, "auto", seams, io_mode="inline", health_check_timeout=0.1, **OFTEN) as hand:
+    async with running(tmp_path, "auto", seams, io_mode="inline", health_check_timeout=TIMEOUT, **OFTEN) as hand:
         fd = await hand.opened(await hand.file(b"f"))
         came: list[object] = []
-        with disk.hanging("fsync", "fdatasync"):
+        async with timing_out(disk, "fsync", "fdatasync", calls=2):
             answers = [hand.brick.fsync(Call(), fd) for _ in range(6)]
             with anyio.fail_after(SECONDS):
                 came = await outcomes(answers)

@@ -10,8 +10,9 @@ import pytest
 
 from tests.proofs.power_loss.failing_disk import SickDisk
 from tests.support.storage.bricks import Hand, in_both_modes, running
-from tests.support.storage.crashes import killed, until
+from tests.support.storage.crashes import killed
 from tests.support.storage.sick import seams_with
+from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Loc, XattropKind
 from volgraph.graph.missed import (
     EVERY_COPY,

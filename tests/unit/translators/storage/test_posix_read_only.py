@@ -17,7 +17,8 @@ from tests.proofs.power_loss.failing_disk import FailingDisk, SickDisk
 from tests.support.storage.bricks import AS_ROOT, fails, in_both_modes, running
 from tests.support.storage.ordinary_user import as_user, users_folder
 from tests.support.storage.posix_cases import CASES, World, at
-from tests.support.storage.sick import seams_with, until
+from tests.support.storage.sick import seams_with
+from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, Call, Fd, Graph, Loc, Seams, State
 from volgraph.translators import Afr, Locks, Memory, Posix
 from volgraph.translators.storage.posix.read_only_disk import CHANGING_CALLS, CHANGING_FLAGS

@@ -3,16 +3,15 @@
 import os
 import re
 from collections.abc import Iterator
-from contextlib import AbstractContextManager
 from pathlib import Path
 
 import pytest
 
 import volgraph
+from tests.support.mirrors import disk_mirror
 from tests.support.storage.bricks import AS_ROOT
 from tests.support.storage.ordinary_user import USER, in_a_process_of_its_own, users_folder
-from volgraph import VolumeSync
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Posix
 
 pytestmark = pytest.mark.skipif(not AS_ROOT, reason="needs root")
 
@@ -22,7 +21,9 @@ HANDLE = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f-]+")
 @pytest.fixture
 def folders(tmp_path: Path) -> Iterator[list[Path]]:
     """Two directories of the user's."""
-    with mirror([tmp_path]) as vol:  # loads what the user may not be able to read
+    with volgraph.open_sync(
+        disk_mirror(tmp_path, self_heal_daemon=False)
+    ) as vol:  # loads what the user may not be able to read
         vol.heal()
     with users_folder() as above:
         made = [above / name for name in "ab"]
@@ -32,16 +33,11 @@ def folders(tmp_path: Path) -> Iterator[list[Path]]:
         yield made
 
 
-def mirror(folders: list[Path]) -> AbstractContextManager[VolumeSync]:
-    bricks = [Posix(folder.name, directory=str(folder)) for folder in folders]
-    return volgraph.open_sync(Afr("mirror", bricks, self_heal_daemon=False))
-
-
 def used_by_the_user(folders: list[Path]) -> str:
     """Make one object of each kind; return the contents of the files."""
 
     def work() -> str:
-        with mirror(folders) as vol:
+        with volgraph.open_sync(disk_mirror(*folders, self_heal_daemon=False)) as vol:
             vol.write_bytes("/of-the-user", b"mine")
             vol.mkdir("/folder-of-the-user")
             vol.rename("/of-the-user", "/folder-of-the-user/moved")
@@ -70,7 +66,7 @@ def test_the_user_goes_on_after_root_has_written(folders: list[Path], first: str
     """Makes 30 files, because nearly each then has a folder of handles of its own."""
     if first == "the user":
         used_by_the_user(folders)
-    with mirror(folders) as vol:
+    with volgraph.open_sync(disk_mirror(*folders, self_heal_daemon=False)) as vol:
         for number in range(30):
             vol.write_bytes(f"/f{number}", b"r")
         vol.mkdir("/d")
@@ -87,7 +83,7 @@ def test_what_root_once_kept_for_itself_is_given_back_when_root_comes_again(fold
         for above, below, files in os.walk(folder / ".glusterfs"):
             for name in below + files:
                 os.chown(os.path.join(above, name), 0, 0, follow_symlinks=False)
-    with mirror(folders) as vol:
+    with volgraph.open_sync(disk_mirror(*folders, self_heal_daemon=False)) as vol:
         vol.write_bytes("/f", b"r")
 
     assert roots_own(folders) == []

@@ -4,7 +4,6 @@ import errno
 import os
 import signal
 import threading
-import time
 from pathlib import Path
 from typing import Any
 
@@ -14,18 +13,17 @@ import pytest
 
 import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk, SickDisk
+from tests.support.clock import jump
 from tests.support.scenarios.brick_contents import contents, differences, marks
 from tests.support.storage.bricks import Hand, fails, running
 from tests.support.storage.sick import (
-    ROUNDS,
     SECONDS,
-    SLACK,
     TIMEOUT,
     hangs,
     outcome,
     outcomes,
     seams_with,
-    seconds_since,
+    timing_out,
     told,
 )
 from volgraph.graph import (
@@ -44,8 +42,9 @@ from volgraph.graph import (
 )
 from volgraph.graph.pool import Pool
 from volgraph.translators import Afr, Posix
+from volgraph.translators.storage.posix.worker import SECOND_LOOK
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
 
 
 # --- a disk that hangs ------------------------------------------------------------------------------------------------
@@ -62,47 +61,24 @@ async def test_a_mirror_goes_on_when_one_disk_hangs_and_heals_it_when_it_is_back
         volgraph.open(Afr("mirror", [sick, well]), seams=seams_with(disk)) as volume,
         volgraph.open(other) as unrelated,
     ):
-        for number in range(ROUNDS):
-            await volume.write_bytes("/f", b"%d" % number)
-            first, later, elsewhere = await _while_it_hangs(disk, volume, unrelated)
-            assert sick.state is State.DOWN
+        await volume.write_bytes("/f", b"before")
+        with disk.hanging():
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(volume.write_bytes, "/f", b"while it hangs")
+                await hangs(disk)
+                await unrelated.write_bytes("/g", b"g")
+                assert sick.state is State.UP, "another brick waited for the timeout"
+                jump(TIMEOUT)
+            await told(sick, State.DOWN)
             assert "io-timeout" in sick.health
-            assert first >= TIMEOUT
-            await told(sick, State.UP)
-            assert (await volume.heal()).clean
-            assert differences(*(contents(tmp_path / name) for name in ("sick", "well"))) == []
-            assert marks(tmp_path / "sick") == marks(tmp_path / "well") == []
-            if first < TIMEOUT + SLACK and max(later, elsewhere) < SLACK:
-                break
-        else:
-            pytest.fail(f"the write took {first:.3f} s, the next {later:.3f} s, another brick {elsewhere:.3f} s")
+            with anyio.fail_after(TIMEOUT):  # later writes do not wait for another timeout
+                await volume.write_bytes("/more", b"more")
+        await told(sick, State.UP)
+        assert (await volume.heal()).clean
+        assert (tmp_path / "sick/f").read_bytes() == b"while it hangs"
+        assert differences(*(contents(tmp_path / name) for name in ("sick", "well"))) == []
+        assert marks(tmp_path / "sick") == marks(tmp_path / "well") == []
     assert sick.health == "down: stopped"
-
-
-async def _while_it_hangs(
-    disk: HangingDisk, volume: volgraph.Volume, unrelated: volgraph.Volume
-) -> tuple[float, float, float]:
-    """Seconds that the first write takes, a later one, and at most one to another brick meanwhile."""
-    slowest, over = [0.0], anyio.Event()
-
-    async def use_the_other_brick() -> None:
-        while not over.is_set():
-            start = time.monotonic()
-            await unrelated.write_bytes("/g", b"g")
-            await anyio.sleep(0.005)
-            slowest[0] = max(slowest[0], seconds_since(start) - 0.005)
-
-    with disk.hanging():
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(use_the_other_brick)
-            start = time.monotonic()
-            await volume.write_bytes("/f", b"while it hangs")
-            first = seconds_since(start)
-            start = time.monotonic()
-            await volume.write_bytes("/more", b"more")
-            later = seconds_since(start)
-            over.set()
-    return first, later, slowest[0]
 
 
 async def test_whatever_waits_is_answered_and_what_has_not_begun_is_never_done(tmp_path: Path) -> None:
@@ -111,7 +87,7 @@ async def test_whatever_waits_is_answered_and_what_has_not_begun_is_never_done(t
         brick = hand.brick
         fd = await hand.opened(await hand.file(b"f", b"----"))
         came: list[object] = []
-        with disk.hanging("pwrite"):
+        async with timing_out(disk, "pwrite"):
             answers = [brick.writev(Call(), fd, b"x", at) for at in range(4)]
             came = await outcomes(answers)
             assert came == [errno.ENOTCONN] * 4
@@ -135,7 +111,7 @@ async def test_what_was_open_stays_open_and_locks_are_forgotten(tmp_path: Path) 
             Call(client="a", lk_owner=b"a"), "d", Loc(ROOT_GFID), b"n", EntryLockCommand.LOCK, LockType.WRITE
         )
         came: list[object] = []
-        with disk.hanging():
+        async with timing_out(disk):
             async with anyio.create_task_group() as tasks:
                 waiting = brick.lk(Call(client="b", lk_owner=b"b"), fd, LockCommand.WAIT, Flock())
                 tasks.start_soon(outcome, came, lambda: waiting)
@@ -176,19 +152,29 @@ async def test_a_lock_that_must_first_find_its_object_is_granted_afterwards(tmp_
 
 @pytest.mark.both_loops
 async def test_a_long_queue_of_short_calls_is_no_hang(tmp_path: Path) -> None:
+    begun, may_return = threading.Semaphore(0), threading.Semaphore(0)
+
     class Slow(SickDisk):
+        is_slow = False
+
         def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
-            if name == "fdatasync":
-                time.sleep(TIMEOUT / 3)
+            if self.is_slow and name == "fdatasync":
+                begun.release()
+                may_return.acquire(timeout=SECONDS)
             return call(*args, **more)
 
-    async with running(tmp_path, "xattr" if os.geteuid() == 0 else "auto", seams_with(Slow()), **_WORKER) as hand:
+    disk = Slow()
+    async with running(tmp_path, "xattr" if os.geteuid() == 0 else "auto", seams_with(disk), **_WORKER) as hand:
         fd = await hand.opened(await hand.file(b"f"))
-        came: list[object] = []
-        async with anyio.create_task_group() as tasks:
-            for _ in range(5):  # longer than the time-out, all together
-                tasks.start_soon(outcome, came, lambda: hand.brick.fsync(Call(attributes=False), fd, 1))
-        assert errno.ENOTCONN not in came
+        disk.is_slow = True
+        replies = [hand.brick.fsync(Call(attributes=False), fd, 1) for _ in range(5)]
+        for reply in replies:  # together they take longer than the timeout
+            assert await anyio.to_thread.run_sync(begun.acquire, True, SECONDS)
+            jump(TIMEOUT / 3)
+            await anyio.sleep(2 * SECOND_LOOK)  # the watchdog may run
+            may_return.release()
+            await reply
+        disk.is_slow = False
         assert hand.brick.health == "up"
 
 
@@ -219,18 +205,11 @@ async def test_a_brick_that_hangs_at_the_start_is_a_child_that_is_down_and_comes
     disk = HangingDisk(tmp_path / "sick")
     sick = Posix("sick", directory=str(tmp_path / "sick"), io_mode="worker", io_timeout=TIMEOUT)
     well = Posix("well", directory=str(tmp_path / "well"))
-    with disk.hanging():
-        graph = Graph(Afr("mirror", [sick, well]), seams_with(disk))
-        start = time.monotonic()
-        await graph.__aenter__()
-        took = seconds_since(start)
+    async with timing_out(disk), Graph(Afr("mirror", [sick, well]), seams_with(disk)):
         reason = sick.down_reason
-    try:
+        disk.go_on()
         await told(sick, State.UP)
         await sick.stat(Call(), Loc(ROOT_GFID))
-    finally:
-        await graph.__aexit__(None, None, None)
-    assert TIMEOUT <= took < TIMEOUT + 5
     assert f"{tmp_path}/sick" in reason
     assert "io-timeout" in reason
 
@@ -239,9 +218,10 @@ async def test_a_lone_brick_that_hangs_fails_the_start_and_its_directory_is_give
     tmp_path: Path,
 ) -> None:
     disk = HangingDisk(tmp_path)
-    with disk.hanging(), pytest.raises(OSError, match="io-timeout") as caught:
-        async with running(tmp_path, "auto", seams_with(disk), io_mode="worker", io_timeout=TIMEOUT):
-            pass
+    async with timing_out(disk):
+        with pytest.raises(OSError, match="io-timeout") as caught:
+            async with running(tmp_path, "auto", seams_with(disk), io_mode="worker", io_timeout=TIMEOUT):
+                pass
     assert caught.value.errno == errno.ENOTCONN
     await _threads_end()
     async with running(tmp_path) as hand:
@@ -258,16 +238,18 @@ async def test_a_brick_that_hangs_stops_at_once_and_is_given_back_once_it_goes_o
         came: list[object] = []
         hanging = disk.hanging()
         hanging.__enter__()
-        await outcome(came, lambda: hand.brick.fsync(Call(), fd))
-        start = time.monotonic()
-    took = seconds_since(start)
+        reply = hand.brick.fsync(Call(), fd)
+        await hangs(disk)
+        jump(TIMEOUT)
+        await outcome(came, lambda: reply)
+        start = anyio.current_time()
+    assert anyio.current_time() - start < TIMEOUT, "stopping waited for another timeout"
     with fails(errno.EBUSY):
         async with running(tmp_path):
             pass
     hanging.__exit__(None, None, None)
     await _threads_end()
     assert came == [errno.ENOTCONN]
-    assert took < 5
     async with running(tmp_path) as hand:
         assert await hand.read(await hand.find(b"f")) == b"data"
         assert not hand.brick.suspect

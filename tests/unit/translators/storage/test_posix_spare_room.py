@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from tests.support.storage.bricks import Hand, fails, in_both_modes, running
-from tests.support.storage.sick import seams_with, until
+from tests.support.storage.sick import seams_with
+from tests.support.waiting import until
 from volgraph.graph import Call, Gfid, Loc, XattropKind
 from volgraph.graph.disk import Disk
 from volgraph.translators.storage.posix.spare_room import FILE

@@ -11,6 +11,7 @@ import pytest
 
 from tests.support import paths
 from tests.support.storage.bricks import running
+from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Graph, State
 from volgraph.translators import Afr, Posix
 from volgraph.translators.storage.posix import unmounted
@@ -80,7 +81,7 @@ async def test_a_mirror_without_its_disks_is_down_and_begins_nothing_new(disk: P
         (disk / name).mkdir()
     bricks = [Posix(name, directory=str(disk / name)) for name in ("a", "b")]
     async with Graph(mirror := Afr("mirror", bricks)) as graph:
-        await graph.heard_from_all(5)
+        await graph.heard_from_all(HANG_SECONDS)
         assert mirror.state is State.DOWN
         for brick in bricks:
             assert brick.down_reason.endswith(f": {disk} is not mounted (to mount it: mount {disk})")
@@ -99,7 +100,7 @@ async def test_to_make_a_missing_directory_is_advised_only_where_no_disk_can_bel
     }
     bricks = [Posix(name.replace("/", "-"), directory=f"{tmp_path}/{name}") for name in places]
     async with Graph(Afr("mirror", bricks)) as graph:
-        await graph.heard_from_all(5)
+        await graph.heard_from_all(HANG_SECONDS)
         assert [brick.way_back for brick in bricks] == [f"mount the disk {where}" for where in places.values()]
 
 

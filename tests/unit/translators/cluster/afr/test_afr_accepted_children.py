@@ -17,7 +17,7 @@ from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.children import known_children
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 @pytest.mark.parametrize("count", [2, 3])

@@ -9,7 +9,7 @@ from tests.support.cluster.bench import Bench, afr_of, clients, healed, mirror
 from tests.support.cluster.lock_play import in_virtual_time
 from volgraph.graph import State, fail
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def change_without(bench: Bench, child: int) -> None:

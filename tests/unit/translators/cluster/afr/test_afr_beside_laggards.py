@@ -29,7 +29,7 @@ from volgraph.testing.sweeping.fated import failing
 from volgraph.testing.time.loop import BACKENDS, run
 from volgraph.translators.cluster.afr.locks.child_locks import METADATA_RANGE_START
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def write(bench: Bench) -> None:

@@ -46,7 +46,7 @@ class BuggyInAHelper(Buggy):
         return super().relay(fop, *args)
 
 
-def mirror(kind, stores=None, **bug):
+def mirror_over(kind, stores=None, **bug):
     disks = [Memory(name, **({"store": stores[name]} if stores else {})) for name in "abc"]
     return Afr("m", [kind("x", disks[:1], **bug), *disks[1:]]), disks
 
@@ -61,10 +61,10 @@ def mirror(kind, stores=None, **bug):
 )
 def test_a_bug_in_lookup_is_named_at_once_and_the_disk_is_not_blamed(kind, how, said, caplog):
     async def main():
-        top, disks = mirror(kind)
+        top, disks = mirror_over(kind)
         async with volgraph.open(top) as volume:
             await volume.write_bytes("/f", b"hello")
-        top, _ = mirror(kind, {disk.name: disk.store for disk in disks}, at="lookup", how=how)
+        top, _ = mirror_over(kind, {disk.name: disk.store for disk in disks}, at="lookup", how=how)
         began = anyio.current_time()
         async with volgraph.open(top) as volume:
             assert anyio.current_time() - began < 1
@@ -82,7 +82,7 @@ def test_a_new_mirror_names_the_bug_that_keeps_it_from_starting(at, caplog):
     async def main():
         began = anyio.current_time()
         with pytest.raises(OSError, match="x: relay of Buggy raised KeyError"):
-            async with volgraph.open(mirror(Buggy, at=at)[0]):
+            async with volgraph.open(mirror_over(Buggy, at=at)[0]):
                 pass
         assert anyio.current_time() - began < 1
 
@@ -98,7 +98,7 @@ def test_the_next_change_works_after_a_lock_call_has_ended_in_a_bug(kind, at):
         await volume.mkdir("/d/dir")
 
     async def main():
-        top, disks = mirror(kind, how="after")
+        top, disks = mirror_over(kind, how="after")
         top.eager_entry_lock = False
         async with volgraph.open(top) as volume:
             await volume.write_bytes("/f", b"old")
@@ -119,7 +119,7 @@ def test_the_next_change_works_after_a_lock_call_has_ended_in_a_bug(kind, at):
 @pytest.mark.parametrize("at", ["inodelk", "lk"])
 def test_a_callers_lock_that_ends_in_a_bug_is_held_on_no_copy(at):
     async def main():
-        top, disks = mirror(Buggy, how="after")
+        top, disks = mirror_over(Buggy, how="after")
         call, node = Call(lk_owner=b"owner"), top.children[0]
         async with volgraph.open(top) as volume:
             await volume.write_bytes("/f", b"old")
@@ -150,7 +150,7 @@ def test_an_unlock_that_ends_in_a_bug_still_reaches_the_disk():
 
 def test_distribute_gives_back_the_other_locks_too():
     async def main():
-        top, disks = mirror(Buggy)
+        top, disks = mirror_over(Buggy)
         async with volgraph.open(top):
             top.children[0].at = "inodelk"
             children = SimpleNamespace(tasks=top.tasks, own_call=top.copies.own_call)

@@ -11,6 +11,7 @@ from typing import Any
 import anyio
 import pytest
 
+from tests.support.clock import virtual_asyncio
 from tests.support.cluster.bench import Bench, afr_of, healed
 from tests.support.cluster.identity_bench import disks, mirror
 from tests.support.storage.memory_stores import copied
@@ -18,7 +19,7 @@ from volgraph.graph import NewAttributes, fail
 from volgraph.translators.cluster.afr.healing import contents, simple_files, small_files
 from volgraph.translators.storage.memory import MemoryStore
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 PIECE = 64
 """Here a heal copies so many bytes at once, and longer files are healed one by one."""
@@ -78,7 +79,7 @@ async def heal_while_one_turns(bench: Bench, child: int, comes: bool, full: bool
     return next(fops) > moment
 
 
-@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@virtual_asyncio
 @pytest.mark.parametrize(
     ("child", "comes", "full"), [(0, True, False), (1, False, True), (2, False, False), (2, True, True)]
 )

@@ -17,7 +17,7 @@ from volgraph.translators.protocol.client import Client
 from volgraph.translators.protocol.server import Server
 from volgraph.translators.storage.memory import Memory
 
-pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.both_loops]
 
 HOUR_NS = 3600 * 10**9
 

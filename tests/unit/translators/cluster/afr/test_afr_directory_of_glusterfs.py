@@ -7,7 +7,7 @@ from tests.support.cluster.bench import Switch
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators import Afr, Memory
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 NAME = ".glusterfs-anonymous-inode-5f0c3a52-9a0b-4d7e-8e64-0a1b2c3d4e5f"
 

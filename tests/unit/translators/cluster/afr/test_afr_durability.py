@@ -13,7 +13,7 @@ from tests.support.cluster.bench import Switch, afr_of, clients, locks_left, mir
 from volgraph.graph import Translator, fail
 from volgraph.translators.cluster.afr.changes import open_transactions
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 FOR_EVER = 3600
 

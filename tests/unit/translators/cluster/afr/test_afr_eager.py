@@ -16,7 +16,7 @@ from volgraph.graph import Loc, NewAttributes, fail
 from volgraph.testing.sweeping.fated import OK
 from volgraph.testing.time.loop import BACKENDS, run
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 FOR_EVER = 3600
 

@@ -20,14 +20,14 @@ from volgraph.translators.storage.memory import Memory
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 FOR_EVER = 3600
 DIRTY = {"trusted.afr.dirty": (0, 0, 1)}
 EAGER: dict[str, Any] = {"eager_entry_lock": "on", "post_op_delay": FOR_EVER}
 
 
-def mirror(count: int = 2, **options: Any) -> Any:
+def eager_mirror(count: int = 2, **options: Any) -> Any:
     return benches.mirror(count, **(EAGER | options))
 
 
@@ -64,7 +64,7 @@ async def fsyncdir(bench: Bench, path: str = "") -> None:
 
 
 async def test_the_second_name_costs_one_round() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         await bench.create("a")
         known = Loc((await bench.find("a")).gfid, ROOT_GFID, b"a")
         began = bench.moment()
@@ -98,7 +98,7 @@ async def test_a_directory_that_is_also_on_a_served_brick_is_kept_only_where_tha
 
 
 async def test_a_directory_in_one_process_is_kept() -> None:
-    async with mirror(eager_entry_lock="auto") as bench:
+    async with eager_mirror(eager_entry_lock="auto") as bench:
         await bench.mkdir("a")
 
         assert bench.marks() == [DIRTY, DIRTY]
@@ -106,7 +106,7 @@ async def test_a_directory_in_one_process_is_kept() -> None:
 
 
 async def test_names_in_two_directories_do_not_wait_for_each_other() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         await bench.mkdir("a")
         await bench.mkdir("b")
         await bench.create("a/1")
@@ -120,7 +120,7 @@ async def test_names_in_two_directories_do_not_wait_for_each_other() -> None:
 
 @pytest.mark.both_loops
 async def test_an_idle_directory_is_given_back_after_the_delay() -> None:
-    async with mirror(post_op_delay=0.02) as bench:
+    async with eager_mirror(post_op_delay=0.02) as bench:
         await bench.mkdir("a")
         assert locks_left(bench) == 2
         with anyio.fail_after(5):
@@ -131,7 +131,7 @@ async def test_an_idle_directory_is_given_back_after_the_delay() -> None:
 
 
 async def test_after_fsyncdir_no_lock_and_no_mark_is_left() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         await bench.mkdir("a")
         await fsyncdir(bench)
 
@@ -140,7 +140,7 @@ async def test_after_fsyncdir_no_lock_and_no_mark_is_left() -> None:
 
 
 async def test_an_optimist_keeps_the_lock_and_marks_nothing() -> None:
-    async with mirror(optimistic_change_log=True) as bench:
+    async with eager_mirror(optimistic_change_log=True) as bench:
         await bench.mkdir("a")
         assert bench.marks() == [{}, {}]
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
@@ -224,7 +224,7 @@ async def test_a_healer_gets_the_directory_at_once() -> None:
 
 
 async def test_who_heals_itself_does_not_take_itself_for_another_client() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         with bench.without(1):
             await bench.mkdir("a")
         await bench.mkdir("b")
@@ -235,7 +235,7 @@ async def test_who_heals_itself_does_not_take_itself_for_another_client() -> Non
 
 @pytest.mark.both_loops
 async def test_a_directory_may_be_removed_right_after_its_last_name() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         await bench.mkdir("d")
         await bench.create("d/f")
         await bench.unlink("d/f")
@@ -256,7 +256,7 @@ async def emptied(bench: Bench) -> Loc:
 
 
 async def test_the_removal_of_an_emptied_directory_costs_one_round_and_keeps_its_parent() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         there, began = await emptied(bench), bench.moment()
         await bench.top.rmdir(bench.call, there)
 
@@ -269,7 +269,7 @@ async def test_the_removal_of_an_emptied_directory_costs_one_round_and_keeps_its
 @pytest.mark.both_loops
 async def test_a_directory_stays_locked_until_every_copy_has_removed_it() -> None:
     """Also if the caller is cancelled before."""
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         there, gate = await emptied(bench), Gate(bench.switches[1], "rmdir")
         async with anyio.create_task_group() as group:
             group.start_soon(bench.top.rmdir, bench.call, there)
@@ -286,7 +286,7 @@ async def test_a_directory_stays_locked_until_every_copy_has_removed_it() -> Non
 
 
 async def test_a_directory_in_use_is_not_removed_and_can_be_used_on() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         there = await emptied(bench)
         await bench.create("d/g")
         with pytest.raises(OSError, match="not empty"):
@@ -301,7 +301,7 @@ async def test_a_directory_in_use_is_not_removed_and_can_be_used_on() -> None:
 
 @pytest.mark.both_loops
 async def test_a_removal_that_cannot_begin_gives_the_directory_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         there, transactions = await emptied(bench), afr_of(bench).transactions
 
         def refused(transaction: Any, claim: Any, change: Any, closes: bool = False) -> bool:
@@ -321,7 +321,7 @@ async def test_a_removal_that_cannot_begin_gives_the_directory_back(monkeypatch:
 
 
 async def test_a_copy_that_misses_the_removal_of_an_emptied_directory_is_blamed_and_healed() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         there = await emptied(bench)
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "rmdir" else None
         await bench.top.rmdir(bench.call, there)
@@ -361,7 +361,7 @@ async def test_two_clients_remove_and_fill_the_same_directories() -> None:
 
 @pytest.mark.both_loops
 async def test_a_file_moves_between_directories_that_are_both_kept() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         for name in ("a", "b"):
             await bench.mkdir(name)
             await bench.create(f"{name}/{name}")
@@ -378,7 +378,7 @@ async def test_a_file_moves_between_directories_that_are_both_kept() -> None:
 
 
 async def test_each_name_that_a_copy_missed_is_counted_before_the_answer() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         await bench.mkdir("before")
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
         for number in (1, 2, 3):
@@ -393,7 +393,7 @@ async def test_each_name_that_a_copy_missed_is_counted_before_the_answer() -> No
 
 
 async def test_a_copy_that_missed_a_name_is_not_read() -> None:
-    async with mirror(read_subvolume="b1") as bench:
+    async with eager_mirror(read_subvolume="b1") as bench:
         await bench.mkdir("a")
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
         await bench.mkdir("b")
@@ -404,7 +404,7 @@ async def test_a_copy_that_missed_a_name_is_not_read() -> None:
 @pytest.mark.both_loops
 async def test_what_is_known_of_a_new_object_is_as_old_as_the_answers() -> None:
     """A child that went and came back while another's miss was put on record may have lost it."""
-    async with mirror(3, quorum_type="none") as bench:
+    async with eager_mirror(3, quorum_type="none") as bench:
         await bench.mkdir("before")
         bench.switches[2].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
         gate = Gate(bench.switches[0], "xattrop")
@@ -424,7 +424,7 @@ async def test_what_is_known_of_a_new_object_is_as_old_as_the_answers() -> None:
 
 
 async def test_a_child_that_goes_ends_it_and_the_next_name_is_missed_by_it() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         await bench.mkdir("a")
         with bench.without(1):
             await bench.mkdir("b")
@@ -437,7 +437,7 @@ async def test_a_child_that_goes_ends_it_and_the_next_name_is_missed_by_it() -> 
 
 
 async def test_what_failed_everywhere_alike_leaves_nothing_behind() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         await bench.create("f")
         with pytest.raises(FileExistsError):
             await bench.create("f")
@@ -449,7 +449,7 @@ async def test_what_failed_everywhere_alike_leaves_nothing_behind() -> None:
 
 
 async def test_a_change_in_the_dark_leaves_the_marks() -> None:
-    async with mirror(quorum_type="fixed", quorum_count=2) as bench:
+    async with eager_mirror(quorum_type="fixed", quorum_count=2) as bench:
         await bench.mkdir("a")
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
         with pytest.raises(OSError, match="Input/output error"):
@@ -464,7 +464,7 @@ async def test_a_change_in_the_dark_leaves_the_marks() -> None:
 
 @pytest.mark.both_loops
 async def test_changes_of_one_name_happen_in_the_same_order_on_all_copies() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         await bench.mkdir("before")
         gate = Gate(bench.switches[1], "mkdir")
         place = await bench.loc("d")
@@ -480,7 +480,7 @@ async def test_changes_of_one_name_happen_in_the_same_order_on_all_copies() -> N
 
 @pytest.mark.both_loops
 async def test_who_is_cancelled_leaves_a_whole_name_and_no_lock() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         await bench.mkdir("before")
         gate = Gate(bench.switches[1], "create")
         async with anyio.create_task_group() as group:
@@ -499,7 +499,7 @@ async def test_who_is_cancelled_leaves_a_whole_name_and_no_lock() -> None:
 
 
 async def test_a_mark_of_a_name_in_what_is_no_directory_is_forgotten() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         fd = await bench.create("f")
         await afr_of(bench).rest()
         with pytest.raises(NotADirectoryError):

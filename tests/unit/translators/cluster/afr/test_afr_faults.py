@@ -16,7 +16,7 @@ from volgraph.translators.cluster.afr.changelog import Kind
 from volgraph.translators.cluster.afr.healing import crawl, one_object
 from volgraph.translators.cluster.afr.healing.healing import Healing
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 LINE = "a fault of volgraph: KeyError at test_afr_faults.py:"
 

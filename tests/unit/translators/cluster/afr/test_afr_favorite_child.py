@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.cluster.bench import afr_of, healed, mirror
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 OLD, NEW = b"the older, and larger one", b"the newer one"
 

@@ -19,7 +19,7 @@ from volgraph.translators.cluster.afr.children.advice import advice
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 MARK = "trusted.afr.mirror.filling.volgraph-id"
 READ = {

@@ -12,7 +12,7 @@ from volgraph.graph import State
 from volgraph.translators.cluster.afr.healing.resolving import Policy
 from volgraph.translators.storage.memory import MemoryStore
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 NEWER = b"newer, and acknowledged"
 

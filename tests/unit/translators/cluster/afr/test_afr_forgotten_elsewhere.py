@@ -17,7 +17,7 @@ from volgraph.graph import Graph, State
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 COUNT = 4
 

@@ -11,7 +11,7 @@ import pytest
 from tests.support.cluster.bench import Bench, healed, mirror
 from volgraph.graph import Loc, fail
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 MAKING = ("create", "mknod", "mkdir")
 SHARING = pytest.mark.parametrize("sharing", ["on", "off"])

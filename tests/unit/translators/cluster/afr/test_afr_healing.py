@@ -16,7 +16,7 @@ from volgraph.testing.time.loop import BACKENDS, run
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.healing.crawl import PAUSE_SECONDS, PAUSE_SECONDS_MAX
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def all_healed(bench: Bench) -> None:

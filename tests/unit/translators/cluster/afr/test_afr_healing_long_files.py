@@ -14,7 +14,7 @@ from volgraph.translators.cluster.afr import HealReport
 from volgraph.translators.cluster.afr.healing import contents
 from volgraph.translators.cluster.afr.healing.comparing import BLOCK_BYTES
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 PIECES = 8
 OLD = b"old " * (BLOCK_BYTES // 4) * PIECES

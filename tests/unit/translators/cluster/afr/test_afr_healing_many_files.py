@@ -33,7 +33,7 @@ from volgraph.graph.seams import Clock
 from volgraph.translators.cluster.afr.changelog import Kind
 from volgraph.translators.cluster.afr.healing import crawl, unbroken
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 NAMES = [f"f{number}" for number in range(5)]
 OLD, NEW, WEEK = b"what stood there before", b"new", b"a week of work, and longer than what stood there"

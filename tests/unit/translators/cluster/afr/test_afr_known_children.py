@@ -37,7 +37,7 @@ from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.volspec import parse
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 MOUNT_FIRST = "mount its disk; only if it was replaced"
 

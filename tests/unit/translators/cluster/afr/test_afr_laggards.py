@@ -28,7 +28,7 @@ from volgraph.translators.cluster.afr.children.laggards import enough
 from volgraph.translators.cluster.afr.verdict import quorum_of
 from volgraph.translators.storage.memory import Memory
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 # --- who is waited for -----------------------------------------------------------------------------------------------
 

@@ -9,16 +9,17 @@ import volgraph
 from tests.support.cluster.bench import afr_of
 from tests.support.cluster.identity_bench import disks
 from tests.support.cluster.identity_bench import mirror as known_mirror
+from tests.support.mirrors import disk_mirror
 from volgraph.graph import Graph
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.children.filling import Unfilled
 
 pytestmark = pytest.mark.anyio
 
 
-def mirror(folder: Path) -> Afr:
-    """As a command opens it: nothing is healed in the background."""
-    return Afr("m", [Posix(name, directory=str(folder / name)) for name in "ab"], self_heal_daemon=False)
+def without_healer(folder: Path) -> Afr:
+    """The mirror as a command opens it."""
+    return disk_mirror(folder / "a", folder / "b", name="m", self_heal_daemon=False)
 
 
 @pytest.fixture
@@ -26,58 +27,58 @@ async def folder(tmp_path: Path) -> Path:
     """`b` was away while the file was written anew, and is back."""
     for name in "ab":
         (tmp_path / name).mkdir()
-    async with volgraph.open(mirror(tmp_path)) as volume:
+    async with volgraph.open(without_healer(tmp_path)) as volume:
         await volume.write_bytes("/f", b"old")
     (tmp_path / "b").rename(tmp_path / "away")
-    async with volgraph.open(mirror(tmp_path)) as volume:
+    async with volgraph.open(without_healer(tmp_path)) as volume:
         await volume.write_bytes("/f", b"new")
     (tmp_path / "away").rename(tmp_path / "b")
     return tmp_path
 
 
 async def test_after_a_program_has_seen_both_the_older_one_is_not_read_alone(folder: Path) -> None:
-    async with volgraph.open(mirror(folder)) as volume:
+    async with volgraph.open(without_healer(folder)) as volume:
         await volume.listdir("/")
     (folder / "a").rename(folder / "away")
     with pytest.raises(OSError, match="b is kept out: it is not complete: it misses changes that a has"):
-        async with volgraph.open(mirror(folder)) as volume:
+        async with volgraph.open(without_healer(folder)) as volume:
             await volume.read_bytes("/f")
     (folder / "away").rename(folder / "a")
-    async with volgraph.open(mirror(folder)) as volume:
+    async with volgraph.open(without_healer(folder)) as volume:
         assert await volume.read_bytes("/f") == b"new"
 
 
 async def test_a_heal_ends_that_also_if_it_began_before_another_program_noted_it(folder: Path) -> None:
-    async with volgraph.open(mirror(folder)) as volume:
+    async with volgraph.open(without_healer(folder)) as volume:
         (afr,) = volume.graph.find(Afr)
         await volume.heal()
         await afr.known.filling._mark(1, Unfilled(("a",), all_owed=True, is_behind=True))
         afr.known.filling.marks.clear()  # as if another program had written it
         await volume.heal()
     (folder / "a").rename(folder / "away")
-    async with volgraph.open(mirror(folder)) as volume:
+    async with volgraph.open(without_healer(folder)) as volume:
         assert await volume.read_bytes("/f") == b"new"
 
 
 async def test_whoever_gives_up_the_newer_copy_goes_on_with_the_older_one(folder: Path) -> None:
-    async with volgraph.open(mirror(folder)) as volume:
+    async with volgraph.open(without_healer(folder)) as volume:
         await volume.listdir("/")
     (folder / "a").rename(folder / "lost")
-    afr = mirror(folder)
+    afr = without_healer(folder)
     async with Graph(afr):
         await afr.take_out("a")
-    async with volgraph.open(mirror(folder)) as volume:
+    async with volgraph.open(without_healer(folder)) as volume:
         assert await volume.read_bytes("/f") == b"old"
 
 
 async def test_a_conflict_that_waits_for_a_person_does_not_keep_the_rest_from_being_used(folder: Path) -> None:
-    async with volgraph.open(mirror(folder)) as volume:
+    async with volgraph.open(without_healer(folder)) as volume:
         for name in "ab":
             (folder / name / "mine").write_text(f"of {name}")
         await volume.listdir("/")
         assert len((await volume.heal(verify=True)).split_brain) == 1
     (folder / "a").rename(folder / "away")
-    async with volgraph.open(mirror(folder)) as volume:
+    async with volgraph.open(without_healer(folder)) as volume:
         assert await volume.read_bytes("/f") == b"new"
 
 
@@ -103,7 +104,7 @@ async def test_a_heal_that_is_faster_than_the_note_leaves_none() -> None:
 
 
 async def test_a_program_that_notes_it_after_the_heal_of_another_one_takes_it_back(folder: Path) -> None:
-    async with volgraph.open(mirror(folder)) as volume:
+    async with volgraph.open(without_healer(folder)) as volume:
         (afr,) = volume.graph.find(Afr)
         await volume.heal()
         await afr.known.filling.note_behind(1, [0])
@@ -112,30 +113,30 @@ async def test_a_program_that_notes_it_after_the_heal_of_another_one_takes_it_ba
 
 async def test_a_disk_that_is_not_accepted_changes_nothing(folder: Path) -> None:
     """It belongs to another mirror, and has files."""
-    async with volgraph.open(mirror(folder)) as volume:
+    async with volgraph.open(without_healer(folder)) as volume:
         await volume.listdir("/")
     (folder / "a").rename(folder / "away")
     (folder / "other").mkdir()
     for name in "ab":
         (folder / "other" / name).mkdir()
-    async with volgraph.open(mirror(folder / "other")) as volume:
+    async with volgraph.open(without_healer(folder / "other")) as volume:
         await volume.write_bytes("/theirs", b"")
     (folder / "other" / "a").rename(folder / "a")
-    afr = mirror(folder)
+    afr = without_healer(folder)
     async with Graph(afr):
         with pytest.raises(OSError, match="another mirror"):
             await afr.accept("a")
     (folder / "a").rename(folder / "other" / "a")
     with pytest.raises(OSError, match="b is kept out: it is not complete"):
-        async with volgraph.open(mirror(folder)):
+        async with volgraph.open(without_healer(folder)):
             pass
 
 
 async def test_two_copies_that_each_miss_changes_of_the_other_work_together(folder: Path) -> None:
-    async with volgraph.open(afr := mirror(folder)):
+    async with volgraph.open(afr := without_healer(folder)):
         for child in (0, 1):
             await afr.known.filling.note_behind(child, [1 - child])
-    async with volgraph.open(afr := mirror(folder)) as volume:
+    async with volgraph.open(afr := without_healer(folder)) as volume:
         assert await volume.read_bytes("/f") == b"new"
         assert (await volume.heal()).clean
         assert not afr.known.filling.marks

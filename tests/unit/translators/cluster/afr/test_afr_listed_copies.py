@@ -7,7 +7,7 @@ from tests.support.cluster.bench import Switch
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Entry, Fd, Translator
 from volgraph.translators import Afr, Memory
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def listed(top: Translator, size: int = 1 << 20) -> list[Entry]:

@@ -11,7 +11,7 @@ from volgraph.graph import ReadyReply, Xattrs
 from volgraph.graph.missed import EVERY_COPY, MISSED_KEY, UNKNOWN, Missed, pack, unpack
 from volgraph.translators import Afr, Memory
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 @attrs.define(eq=False)

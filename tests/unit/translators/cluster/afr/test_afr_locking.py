@@ -9,6 +9,7 @@ from typing import Any
 import anyio
 import pytest
 
+from tests.support.clock import virtual_asyncio
 from tests.support.cluster.bench import Bench, Gate, afr_of, awaiting, locks_left, mirror
 from volgraph.graph import (
     ROOT_GFID,
@@ -27,7 +28,7 @@ from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.lock_table import LockTable
 from volgraph.translators.storage.memory import Memory
 
-pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.both_loops]
 
 OTHER = Call(client="other", lk_owner=b"other")
 ME = Call(client="me", lk_owner=b"me")
@@ -149,7 +150,7 @@ async def test_a_lock_that_is_granted_after_its_caller_was_cancelled_is_given_ba
         assert locks_left(bench) == 0
 
 
-@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@virtual_asyncio
 async def test_who_is_cancelled_in_the_moment_of_the_last_grant_holds_nothing(anyio_backend: str) -> None:
     async with mirror() as bench:
         fd = await bench.create("f")
@@ -239,7 +240,7 @@ async def test_an_owner_of_one_name_gets_another_before_those_who_wait_for_the_f
 # --- locks of healers ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@virtual_asyncio
 @pytest.mark.parametrize("how", ["task", "timeout", "scope"])
 async def test_a_heal_cancelled_while_it_waits_leaves_no_lock(how: str, anyio_backend: str) -> None:
     async with mirror() as bench:

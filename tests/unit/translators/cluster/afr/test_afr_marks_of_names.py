@@ -12,7 +12,7 @@ from tests.support.cluster.bench import Switch
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, XattropKind, fail
 from volgraph.translators import Afr, Memory
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 BLAME = "trusted.afr.b"
 

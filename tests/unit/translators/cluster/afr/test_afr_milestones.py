@@ -37,7 +37,7 @@ from volgraph.translators.protocol.client import Client
 from volgraph.translators.protocol.server import Server
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 WHY = "it is an older state of itself: restored from a backup?"
 

@@ -12,7 +12,7 @@ from tests.support.cluster.bench import Bench, afr_of, healed, mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
 from volgraph.graph.drift import OUT_OF_BAND
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def all_healed(bench: Bench) -> None:

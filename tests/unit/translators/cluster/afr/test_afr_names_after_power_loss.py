@@ -23,7 +23,7 @@ Change = Callable[[Bench], Awaitable[object]]
 
 
 @asynccontextmanager
-async def mirror(strict: bool = False) -> AsyncIterator[Bench]:
+async def synced_mirror(strict: bool = False) -> AsyncIterator[Bench]:
     """On the disks of all copies are: an empty file f, a file g, and a directory d with a file in it."""
     bricks = [Memory(f"m{number}") for number in range(3)]
     switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
@@ -83,7 +83,7 @@ async def names_seen(bench: Bench) -> dict[str, Gfid]:
 @pytest.mark.parametrize("away", [False, True], ids=["took the change", "missed the change"])
 @pytest.mark.parametrize("change", [remove, rename, replace, move, remove_directory, rename_twice])
 async def test_a_name_that_was_taken_away_does_not_come_back(change: Change, away: bool, strict: bool) -> None:
-    async with mirror(strict) as bench:
+    async with synced_mirror(strict) as bench:
         fd = await bench.open("f")
         await bench.top.writev(bench.call, fd, b"not on the disks", 0)
         await bench.top.flush(bench.call, fd)
@@ -125,7 +125,7 @@ async def write_on_and_lose_power(bench: Bench) -> Fd:
 
 async def test_bytes_that_were_lost_are_not_taken_for_those_of_a_person() -> None:
     """What a person wrote would be kept beside the file."""
-    async with mirror() as bench:
+    async with synced_mirror() as bench:
         await write_on_and_lose_power(bench)
         assert bench.bricks[LOSER].image()["/g"].content == b"other"
 
@@ -138,7 +138,7 @@ async def test_bytes_that_were_lost_are_not_taken_for_those_of_a_person() -> Non
 
 async def test_a_file_is_written_on_with_a_copy_that_lost_its_last_bytes() -> None:
     """It counts towards the quorum like any copy that waits for its heal. No heal comes while another copy is away."""
-    async with mirror() as bench:
+    async with synced_mirror() as bench:
         fd = await write_on_and_lose_power(bench)
 
         with bench.without(1):

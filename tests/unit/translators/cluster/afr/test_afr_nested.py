@@ -16,7 +16,7 @@ from volgraph.translators.cluster.afr import Afr, HealReport
 from volgraph.translators.cluster.afr.changelog import Kind, packed
 from volgraph.translators.storage.memory import Memory
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 @asynccontextmanager

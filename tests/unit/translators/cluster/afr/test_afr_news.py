@@ -5,7 +5,7 @@ import pytest
 from tests.support.cluster.bench import afr_of, clients
 from volgraph.graph.hearing import hear_changes
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 @pytest.mark.parametrize("missed", [0, 1])

@@ -11,7 +11,7 @@ from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY
 from volgraph.translators.features.shard.sizes import SIZE_KEY
 from volgraph.translators.storage.memory import MemoryStore
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 ZEROS, COUNTED = bytes(12), bytes(11) + b"\1"
 

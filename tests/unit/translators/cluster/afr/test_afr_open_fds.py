@@ -27,7 +27,7 @@ from volgraph.graph import (
     fail,
 )
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 SOMEBODY = Call(client="test", lk_owner=b"somebody", uid=1000, gid=1000)
 

@@ -8,7 +8,7 @@ from tests.support.cluster.bench import Bench, afr_of, clients, healed, mirror, 
 from volgraph.graph import Fd, Flock, LockCommand, LockType
 from volgraph.translators.cluster.afr.healing.resolving import Policy
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def open_on_the_second_alone(bench: Bench) -> Fd:

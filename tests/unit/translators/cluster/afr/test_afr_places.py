@@ -15,6 +15,8 @@ from volgraph.graph import Gfid, Iatt, fail
 from volgraph.translators.cluster.afr.changelog import Counters, Record
 from volgraph.translators.cluster.afr.verdict import Copy, knowing, standing
 
+pytestmark = pytest.mark.virtual_time
+
 MOVED, OTHER = Gfid(b"m" * 16), Gfid(b"o" * 16)
 ONE: Counters = (0, 1, 0)
 NONE: Counters = (0, 0, 0)

@@ -7,7 +7,7 @@ from tests.support.cluster.identity_bench import mirror, used
 from volgraph.graph import Graph
 from volgraph.translators import Afr, Memory
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def test_an_old_copy_is_not_read_under_its_new_name() -> None:

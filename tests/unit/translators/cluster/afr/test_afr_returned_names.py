@@ -10,7 +10,7 @@ from tests.support.cluster.bench import afr_of
 from tests.support.cluster.identity_bench import mirror, used
 from volgraph.translators.cluster.afr.healing.report import NameChange
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 @pytest.mark.parametrize("is_read_first", [False, True])

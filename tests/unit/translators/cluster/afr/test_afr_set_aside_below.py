@@ -7,7 +7,7 @@ from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.healing.places import hidden_name
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 @pytest.mark.parametrize("others_have_it", [True, False])

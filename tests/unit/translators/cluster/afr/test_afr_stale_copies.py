@@ -11,7 +11,7 @@ import pytest
 from tests.support.cluster.bench import Bench, Switch, healed, mirror
 from volgraph.graph import ROOT_GFID, Fd, Loc, NewAttributes, fail
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def test_create_opens_the_file_that_good_copies_have_and_not_one_that_a_stale_copy_made() -> None:

@@ -18,7 +18,7 @@ from volgraph.translators.cluster.afr.wanted_copies import WantedCopies
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.volspec import SpecError, parse
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 PATTERN = "*.pdf:3,*:2"
 

@@ -15,7 +15,7 @@ import pytest
 from tests.support.cluster.bench import Bench, Gate, clients, locks_left, mirror
 from volgraph.graph import ROOT_GFID, Fd, Iatt, Loc, fail
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 PAIRS = list(combinations(range(3), 2))
 

@@ -27,7 +27,7 @@ from volgraph.translators.cluster.afr.changelog import COUNTERS
 from volgraph.translators.cluster.afr.healing.power_loss import TRUSTED
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 def brick(name: str, store: MemoryStore, suspect: bool) -> tuple[Switch, LostPower, Memory]:
@@ -37,7 +37,7 @@ def brick(name: str, store: MemoryStore, suspect: bool) -> tuple[Switch, LostPow
 
 
 @asynccontextmanager
-async def mirror(
+async def mirror_with_suspects(
     stores: Collection[MemoryStore], suspect: Collection[int], **options: Any
 ) -> AsyncIterator[tuple[Bench, list[LostPower]]]:
     options = QUIET | options
@@ -51,7 +51,7 @@ async def mirror(
 async def with_a_loss(count: int, loser: int) -> list[MemoryStore]:
     """The disks of a mirror; one has lost what was written last, and says nothing of it."""
     stores = [MemoryStore() for _ in range(count)]
-    async with mirror(stores, ()) as (bench, _):
+    async with mirror_with_suspects(stores, ()) as (bench, _):
         await bench.mkdir("d")
         await bench.write("f", b"what was written")
         await bench.write("d/lost", b"a whole file")
@@ -65,7 +65,7 @@ async def with_a_loss(count: int, loser: int) -> list[MemoryStore]:
 @pytest.mark.parametrize("loser", [0, 1])
 async def test_a_suspect_is_not_read_beside_a_child_above_suspicion(loser: int, known: bool) -> None:
     stores = await with_a_loss(2, loser)
-    async with mirror(stores, [loser], known_children=known) as (bench, _):
+    async with mirror_with_suspects(stores, [loser], known_children=known) as (bench, _):
         for _ in range(2):
             assert await bench.read("f") == b"what was written"
             assert await bench.read("d/lost") == b"a whole file"
@@ -78,7 +78,7 @@ async def test_a_suspect_is_not_read_beside_a_child_above_suspicion(loser: int, 
 
 async def test_a_suspect_that_is_alone_serves() -> None:
     stores = await with_a_loss(2, 1)
-    async with mirror(stores, [1]) as (bench, _):
+    async with mirror_with_suspects(stores, [1]) as (bench, _):
         with bench.without(0):
             assert await bench.read("f") == b"what"
         assert await bench.read("f") == b"what was written"
@@ -86,7 +86,7 @@ async def test_a_suspect_that_is_alone_serves() -> None:
 
 async def test_writes_go_to_a_suspect_too_but_none_succeeds_on_suspects_alone() -> None:
     stores = await with_a_loss(2, 1)
-    async with mirror(stores, [1]) as (bench, _):
+    async with mirror_with_suspects(stores, [1]) as (bench, _):
         await bench.write("g", b"new")
         assert bench.bricks[1].image()["/g"].content == b"new"
         bench.switches[0].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
@@ -98,7 +98,7 @@ async def test_writes_go_to_a_suspect_too_but_none_succeeds_on_suspects_alone() 
 @pytest.mark.parametrize("loser", [0, 1, 2])
 async def test_a_full_heal_copies_everything_to_a_suspect_and_ends_the_suspicion(loser: int) -> None:
     stores = await with_a_loss(3, loser)
-    async with mirror(stores, [loser]) as (bench, powers):
+    async with mirror_with_suspects(stores, [loser]) as (bench, powers):
         assert (await afr_of(bench).heal()).clean
         assert powers[loser].suspect, "that was no full heal"
         report = await afr_of(bench).heal(full=True)
@@ -114,7 +114,7 @@ async def test_a_full_heal_copies_everything_to_a_suspect_and_ends_the_suspicion
 
 async def test_the_healer_does_it_by_itself() -> None:
     stores = await with_a_loss(2, 0)
-    async with mirror(stores, [0], self_heal_daemon=True) as (bench, powers):
+    async with mirror_with_suspects(stores, [0], self_heal_daemon=True) as (bench, powers):
         await afr_of(bench).crawler.rest()
         assert not powers[0].suspect
         assert bench.images_equal()
@@ -122,7 +122,7 @@ async def test_the_healer_does_it_by_itself() -> None:
 
 async def test_a_heal_that_leaves_something_does_not_end_the_suspicion() -> None:
     stores = await with_a_loss(2, 1)
-    async with mirror(stores, [1]) as (bench, powers):
+    async with mirror_with_suspects(stores, [1]) as (bench, powers):
         bench.switches[1].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
         assert not (await afr_of(bench).heal(full=True)).clean
         assert powers[1].suspect
@@ -136,10 +136,10 @@ async def test_a_heal_that_leaves_something_does_not_end_the_suspicion() -> None
 async def test_a_suspect_that_knows_of_a_write_that_its_sibling_missed_heals_it() -> None:
     """Its word may be worth less than before: that of a copy which is known to be worse counts for nothing at all."""
     stores = await with_a_loss(2, 1)
-    async with mirror(stores, ()) as (bench, _):
+    async with mirror_with_suspects(stores, ()) as (bench, _):
         bench.switches[0].turn(False)
         await bench.write("f", b"only here")
-    async with mirror(stores, [1]) as (bench, powers):
+    async with mirror_with_suspects(stores, [1]) as (bench, powers):
         assert await bench.read("f") == b"only here"
         assert (await afr_of(bench).heal(full=True)).clean
         assert await bench.read("f") == b"only here"
@@ -151,12 +151,12 @@ async def test_a_suspect_that_knows_of_a_write_that_its_sibling_missed_heals_it(
 async def test_a_suspect_that_knows_better_than_its_sibling_is_read_and_written_before_any_heal(quorum: str) -> None:
     """Its sibling is above suspicion, and known to lack something: of this object it is the only good copy."""
     stores = await with_a_loss(2, 0)
-    async with mirror(stores, [0]) as (bench, _):
+    async with mirror_with_suspects(stores, [0]) as (bench, _):
         bench.switches[1].turn(False)
         await bench.write("f", b"only here")
         await bench.write("g", b"and this")
         await bench.top.setxattr(bench.call, await bench.loc("f"), {"user.a": b"1"})
-    async with mirror(stores, [0], quorum_type=quorum) as (bench, powers):
+    async with mirror_with_suspects(stores, [0], quorum_type=quorum) as (bench, powers):
         await bench.write("f", b"again")
         await bench.write("h", b"one more")
         await bench.rename("g", "i")
@@ -175,7 +175,7 @@ async def test_a_suspect_that_knows_better_than_its_sibling_is_read_and_written_
 async def test_what_a_suspect_took_alone_while_its_heal_was_broken_off_stands_against_nothing() -> None:
     """The heal has put nothing on record that says that everything is owed to it: that it says itself."""
     stores = await with_a_loss(2, 0)
-    async with mirror(stores, [0]) as (bench, powers):
+    async with mirror_with_suspects(stores, [0]) as (bench, powers):
         bench.switches[0].refuse = lambda name, args: fail(errno.EIO) if name == "xattrop" else None
         assert not (await afr_of(bench).heal(full=True)).clean
         bench.switches[0].refuse = lambda name, args: None
@@ -193,7 +193,7 @@ async def test_what_a_suspect_took_alone_while_its_heal_was_broken_off_stands_ag
 
 async def test_a_suspect_decides_nothing_between_two_that_blame_each_other() -> None:
     """It blames nobody; so it may have been the one that knew better than both."""
-    async with mirror([MemoryStore() for _ in range(3)], ()) as (bench, _):
+    async with mirror_with_suspects([MemoryStore() for _ in range(3)], ()) as (bench, _):
         await bench.write("f", b"text")
         gfid = (await bench.find("f")).gfid
         for child, other in ((1, 2), (2, 1)):
@@ -201,7 +201,7 @@ async def test_a_suspect_decides_nothing_between_two_that_blame_each_other() -> 
             await bench.bricks[child].setxattr(Call(), Loc(gfid), {f"trusted.afr.b{other}": blame})
             await bench.bricks[child].writev(Call(), Fd(gfid, os.O_RDWR), b"%d" % child, 0)
         stores = [memory.store for memory in bench.bricks]
-    async with mirror(stores, [0]) as (bench, powers):
+    async with mirror_with_suspects(stores, [0]) as (bench, powers):
         for work in (bench.read("f"), bench.write("f", b"more")):
             with pytest.raises(OSError) as caught:
                 await work
@@ -219,7 +219,7 @@ async def test_a_suspect_decides_nothing_between_two_that_blame_each_other() -> 
 async def test_a_suspect_is_none_of_the_quorum_that_strict_reads_ask() -> None:
     """What it has lost may be as long as what is there."""
     stores = await with_a_loss(3, 0)
-    async with mirror(stores, [0], strict_reads=True, read_subvolume="b0") as (bench, _):
+    async with mirror_with_suspects(stores, [0], strict_reads=True, read_subvolume="b0") as (bench, _):
         gfid = (await bench.find("f")).gfid
         await bench.bricks[0].writev(Call(), Fd(gfid), b"what was there..", 0)
         assert await bench.read("f") == b"what was written"
@@ -227,11 +227,11 @@ async def test_a_suspect_is_none_of_the_quorum_that_strict_reads_ask() -> None:
 
 async def test_where_all_are_suspect_the_marks_alone_decide() -> None:
     stores = [MemoryStore(), MemoryStore()]
-    async with mirror(stores, ()) as (bench, _):
+    async with mirror_with_suspects(stores, ()) as (bench, _):
         await bench.write("f", b"old")
         bench.switches[0].turn(False)
         await bench.write("f", b"newer")
-    async with mirror(stores, [0, 1]) as (bench, powers):
+    async with mirror_with_suspects(stores, [0, 1]) as (bench, powers):
         assert await bench.read("f") == b"newer"
         report = await afr_of(bench).heal(full=True)
         assert [item.blamed for item in report.healed] == [("b0",)]
@@ -241,9 +241,9 @@ async def test_where_all_are_suspect_the_marks_alone_decide() -> None:
 
 async def test_what_another_client_has_healed_is_not_copied_once_more() -> None:
     stores = [MemoryStore(), MemoryStore()]
-    async with mirror(stores, ()) as (bench, _):
+    async with mirror_with_suspects(stores, ()) as (bench, _):
         await bench.write("f", b"text")
-    async with mirror(stores, [1]) as (bench, powers):
+    async with mirror_with_suspects(stores, [1]) as (bench, powers):
         powers[1].suspect = False
         assert not (await afr_of(bench).heal(full=True)).healed
         assert afr_of(bench).suspects.children == set()
@@ -311,7 +311,7 @@ async def test_a_suspect_pair_is_healed_and_trusted_by_the_afr_above() -> None:
 
 async def test_an_application_cannot_end_a_suspicion() -> None:
     stores = await with_a_loss(2, 1)
-    async with mirror(stores, [1]) as (bench, powers):
+    async with mirror_with_suspects(stores, [1]) as (bench, powers):
         for call, value, code in (
             (Call(), TRUSTED, errno.EPERM),
             (Call(pid=-6), b"1", errno.EINVAL),

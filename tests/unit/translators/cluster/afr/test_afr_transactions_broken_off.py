@@ -27,13 +27,13 @@ from volgraph.translators.storage.memory import Memory
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 FOR_EVER = 3600
 EAGER: dict[str, Any] = {"eager_entry_lock": "on", "post_op_delay": FOR_EVER}
 
 
-def mirror(count: int = 2, **options: Any) -> Any:
+def eager_mirror(count: int = 2, **options: Any) -> Any:
     return benches.mirror(count, **(EAGER | options))
 
 
@@ -52,7 +52,7 @@ async def mirror_of_a_mirror() -> AsyncIterator[Bench]:
 @pytest.mark.both_loops
 @pytest.mark.parametrize("fop", ["entrylk", "xattrop"])
 async def test_a_child_with_a_bug_while_a_directory_is_opened_for_changes_leaves_no_lock(fop: str) -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
 
         def bug(name: str, args: tuple[Any, ...]) -> OSError | None:
             if name == fop:
@@ -72,7 +72,7 @@ async def test_a_child_with_a_bug_while_a_directory_is_opened_for_changes_leaves
 
 @pytest.mark.parametrize("eager", ["on", "off"])
 async def test_who_looks_before_a_missed_name_is_on_record_does_not_take_the_copy_for_good(eager: str) -> None:
-    async with mirror(optimistic_change_log=True, eager_entry_lock=eager) as bench:
+    async with eager_mirror(optimistic_change_log=True, eager_entry_lock=eager) as bench:
         await bench.mkdir("a")
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
         place, gate = await bench.loc("b"), Gate(bench.switches[0], "xattrop")
@@ -88,7 +88,7 @@ async def test_who_looks_before_a_missed_name_is_on_record_does_not_take_the_cop
 
 
 async def test_a_child_that_failed_the_announcement_and_missed_a_name_is_not_taken_for_good() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "xattrop" else None
         place, gate = await bench.loc("b"), Gate(bench.switches[0], "mkdir")
         async with gate.holding(bench.top.mkdir, bench.requesting(), place, 0o755, 0):
@@ -103,7 +103,7 @@ async def test_a_child_that_failed_the_announcement_and_missed_a_name_is_not_tak
 
 @pytest.mark.both_loops
 async def test_who_is_cancelled_while_a_directory_is_locked_has_given_it_back_when_it_rests() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         gate = Gate(bench.switches[1], "entrylk")
         async with anyio.create_task_group() as group:
             group.start_soon(bench.mkdir, "a")
@@ -139,7 +139,7 @@ async def test_a_part_of_a_cluster_that_comes_back_without_the_lock_is_locked_ag
 
 
 async def test_a_copy_that_could_not_be_told_who_missed_a_name_keeps_its_mark() -> None:
-    async with mirror(3, quorum_type="fixed", quorum_count=1) as bench:
+    async with eager_mirror(3, quorum_type="fixed", quorum_count=1) as bench:
         await bench.mkdir("a")
         bench.switches[2].refuse = lambda name, args: fail(errno.EIO) if name == "unlink" else None
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "xattrop" else None
@@ -153,7 +153,7 @@ async def test_a_copy_that_could_not_be_told_who_missed_a_name_keeps_its_mark() 
 
 
 async def test_a_miss_that_is_on_record_nowhere_that_counts_is_an_error_though_one_before_was_told() -> None:
-    async with mirror(3) as bench:
+    async with eager_mirror(3) as bench:
         await bench.mkdir("before")
         bench.switches[0].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
         await bench.mkdir("a")
@@ -169,7 +169,7 @@ async def test_a_miss_that_is_on_record_nowhere_that_counts_is_an_error_though_o
 
 
 async def test_what_is_finished_after_the_end_was_told_leaves_nothing_open() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         bench.top.notify(ParentDown(bench.top))
         await bench.mkdir("a")
         fd = await bench.create("f")
@@ -188,7 +188,7 @@ async def test_who_waits_for_what_the_end_of_the_graph_breaks_off_is_told_so(
     monkeypatch.setattr(tasks, "DRAIN_SECONDS", 0.05)
     refused: list[int | None] = []
     with anyio.fail_after(5):
-        async with anyio.create_task_group() as group, mirror() as bench:
+        async with anyio.create_task_group() as group, eager_mirror() as bench:
             fd = await bench.create("f")
             gate = Gate(bench.switches[1], "writev")
             async with gate.holding(bench.top.writev, bench.call, fd, b"text", 0) as cancelled:
@@ -219,7 +219,7 @@ async def test_who_waits_for_what_the_end_of_the_graph_breaks_off_is_told_so(
 async def test_a_bug_of_our_own_leaves_no_lock_and_keeps_the_mark(
     change: str, late: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         fd = await bench.create("f")
         await bench.top.writev(bench.call, fd, b"text", 0)
         appending, directory, call = await bench.open("f", os.O_RDWR | os.O_APPEND), await bench.loc("a"), bench.call
@@ -264,7 +264,7 @@ async def test_a_bug_of_our_own_before_a_transaction_is_open_leaves_no_lock(
         yield from pre_op(self)
         raise ZeroDivisionError("the bug")
 
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         fd = await bench.create("f")
         await afr_of(bench).rest()
         with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError, match="the bug"):
@@ -289,7 +289,7 @@ def untold(bench: Bench) -> None:
 
 @pytest.mark.both_loops
 async def test_a_move_between_directories_does_not_wait_for_those_that_are_kept_open_meanwhile() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         untold(bench)
         for name in ("a", "b"):
             await bench.mkdir(name)
@@ -318,7 +318,7 @@ async def test_a_move_between_directories_does_not_wait_for_those_that_are_kept_
 
 @pytest.mark.both_loops
 async def test_a_heal_that_nobody_asked_for_gets_what_is_kept_open() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         untold(bench)
         await bench.mkdir("a")
         with anyio.fail_after(5):
@@ -330,7 +330,7 @@ async def test_a_heal_that_nobody_asked_for_gets_what_is_kept_open() -> None:
 
 @pytest.mark.both_loops
 async def test_a_name_without_a_gfid_gets_one_though_its_directory_is_kept_open() -> None:
-    async with mirror() as bench:
+    async with eager_mirror() as bench:
         untold(bench)
         await bench.mkdir("a")
         answers = iter([fail(errno.ENODATA)])

@@ -17,6 +17,8 @@ from volgraph.translators.cluster.afr.healing import unbroken
 from volgraph.translators.cluster.afr.healing.comparing import BLOCK_BYTES
 from volgraph.translators.cluster.afr.healing.contents import SLOW_BYTES
 
+pytestmark = pytest.mark.virtual_time
+
 OLD, NEW = b"o" * 3 * BLOCK_BYTES, b"n" * 3 * BLOCK_BYTES
 
 

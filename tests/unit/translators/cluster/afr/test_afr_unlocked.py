@@ -10,6 +10,7 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import ROOT_GFID, Call, Loc, ReplyFuture, XattropKind, fail
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.changelog import Kind, packed
@@ -50,7 +51,7 @@ class Moody(Posix):
 
 
 @asynccontextmanager
-async def mirror(folder, kind=Moody, **options):
+async def mirror_with_a_file(folder, kind=Moody, **options):
     for name in "ab":
         (folder / name).mkdir(parents=True)
     bricks = [kind(name, directory=str(folder / name), **options) for name in "ab"]
@@ -76,7 +77,7 @@ class SeesLocks(Posix):
     [(Posix, {}, 0), (Moody, {}, 0), (SeesLocks, {}, 1), (Posix, {"io_mode": "worker"}, 1)],
 )
 async def test_a_write_is_marked_and_locked_only_where_it_must_be(tmp_path, kind, options, locks):
-    async with mirror(tmp_path, kind, **options) as (vol, bricks):
+    async with mirror_with_a_file(tmp_path, kind, **options) as (vol, bricks):
         async with vol.open("/f", "r+b") as file:
             await file.write(b"new")
             for brick in bricks:
@@ -85,7 +86,7 @@ async def test_a_write_is_marked_and_locked_only_where_it_must_be(tmp_path, kind
 
 
 async def outcome(folder, step, fates, offset):
-    async with mirror(folder) as (vol, bricks):
+    async with mirror_with_a_file(folder) as (vol, bricks):
         heard = 0
         try:
             async with vol.open("/f", "r+b") as file:
@@ -117,7 +118,7 @@ async def test_it_ends_as_with_the_lock(tmp_path, monkeypatch, step, offset):
 
 @pytest.mark.parametrize(("step", "offset"), [("pre-op", 3), ("write", 3), ("post-op", 3), ("fsync", 0)])
 async def test_a_healer_waits_for_a_step_that_is_under_way(tmp_path, step, offset):
-    async with mirror(tmp_path) as (vol, bricks):
+    async with mirror_with_a_file(tmp_path) as (vol, bricks):
         afr, reached, go_on, seen = vol.graph.top, ReplyFuture(), ReplyFuture(), []
         gfid = (await afr.lookup(Call(), FILE)).iatt.gfid
 
@@ -132,7 +133,7 @@ async def test_a_healer_waits_for_a_step_that_is_under_way(tmp_path, step, offse
                 seen.extend([(await state(brick))[1] for brick in bricks])
 
         bricks[1].fates = {step: lambda: reached.resolve(None) or go_on}
-        with anyio.fail_after(20):
+        with anyio.fail_after(HANG_SECONDS):
             async with anyio.create_task_group() as group:
                 group.start_soon(write)
                 await reached
@@ -150,7 +151,7 @@ async def test_sixteen_writers_beside_a_healer(tmp_path):
         for _ in range(chance.randrange(4)):
             await anyio.lowlevel.checkpoint()
 
-    async with mirror(tmp_path) as (vol, bricks):
+    async with mirror_with_a_file(tmp_path) as (vol, bricks):
         for brick in bricks:
             brick.fates = {"write": dither}
 

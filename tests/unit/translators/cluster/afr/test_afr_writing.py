@@ -11,7 +11,7 @@ import pytest
 from tests.support.cluster.bench import Gate, Switch, afr_of, awaiting, mirror, opened
 from volgraph.graph import NOW_NS, Fd, Loc, NewAttributes, fail
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def test_a_write_reaches_every_copy_and_leaves_no_mark() -> None:

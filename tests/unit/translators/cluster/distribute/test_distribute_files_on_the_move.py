@@ -13,7 +13,7 @@ from tests.support.cluster.unify_bench import error_of
 from volgraph.graph import ROOT_GFID, Call, Fd, Flock, Gfid, Loc, LockCommand, LockType, NewAttributes
 from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 TEXT = b"the whole text"
 OWN = Call(pid=-3)

@@ -34,7 +34,7 @@ from volgraph.translators.cluster.distribute.layouts import LAYOUT_KEY
 from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY
 from volgraph.translators.storage.memory import MemoryStore
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def test_a_file_goes_where_its_name_is_hashed_to() -> None:

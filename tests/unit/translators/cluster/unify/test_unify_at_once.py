@@ -13,7 +13,8 @@ import pytest
 import volgraph
 from tests.proofs.power_loss.failing_disk import FailingDisk, SickDisk
 from tests.support.cluster.unify_bench import pool
-from tests.support.storage.sick import seams_with, until
+from tests.support.storage.sick import seams_with
+from tests.support.waiting import until
 from volgraph.healing import look_over
 from volgraph.translators.cluster.unify import new_files
 from volgraph.translators.cluster.unify.one_place import OnePlace

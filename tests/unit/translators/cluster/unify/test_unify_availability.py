@@ -26,7 +26,7 @@ from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.storage import acl
 from volgraph.translators.storage.memory import Memory
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 Step = Callable[[Bench], Awaitable[object]]
 

@@ -17,7 +17,7 @@ from volgraph.translators import Memory, Unify
 from volgraph.translators.cluster.unify.debts import Debt
 from volgraph.translators.cluster.unify.labels import Label
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def move_twice(bench: Bench) -> None:

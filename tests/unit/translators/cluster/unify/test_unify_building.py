@@ -9,7 +9,7 @@ from volgraph.graph import Gfid, Graph, Loc
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.storage.memory import Memory
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 def test_a_namespace_among_the_subvolumes_is_a_problem() -> None:

@@ -11,7 +11,7 @@ from tests.support.cluster.unify_bench import Bench, Disks, breaches, error_of, 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Loc, Translator
 from volgraph.translators.storage.memory import MemoryStore
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def filled(bench: Bench) -> None:

@@ -13,7 +13,7 @@ from tests.support.cluster.unify_bench import Gate, Plan, breaches, unified
 from volgraph.graph import FOPS, ROOT_GFID, ROOT_LOC, SEEK_HOLE, Fd, Loc, NewAttributes, Translator, XattropKind, Xdata
 from volgraph.translators.cluster.unify import Unify
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def test_files_go_to_one_child_after_the_other_and_directories_to_all() -> None:

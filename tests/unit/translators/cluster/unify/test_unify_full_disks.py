@@ -10,7 +10,7 @@ from tests.support.cluster.unify_bench import Bench, Gate, breaches, error_of, u
 from volgraph.graph import fail
 from volgraph.translators import Memory, Unify
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 class Full:

@@ -14,7 +14,7 @@ from volgraph.translators.cluster.unify.known_disks import NOT_MOUNTED
 from volgraph.translators.cluster.unify.looking_over import Finding, LookingOver
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 CALL = Call(client="a person")
 

@@ -15,7 +15,7 @@ from volgraph.translators.cluster.unify.journal import RECORD_BYTES
 from volgraph.translators.storage.memory import Memory
 from volgraph.translators.storage.memory.sparse import PAGE
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 ONE, OTHER = Gfid(b"1" * 16), Gfid(b"2" * 16)
 HEAD_BYTES = 18

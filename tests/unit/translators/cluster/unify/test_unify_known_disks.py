@@ -21,7 +21,7 @@ from volgraph.translators.cluster.unify.known_disks import (
 )
 from volgraph.translators.storage.memory import MemoryStore
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def filled(disks: Disks) -> None:

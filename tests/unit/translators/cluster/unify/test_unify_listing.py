@@ -10,7 +10,7 @@ from tests.support.cluster.unify_bench import Bench, Plan, unified
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc
 from volgraph.translators.cluster.unify.intents import Intent, intent_on
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 CHILDREN = 3
 FILES = 30

@@ -18,7 +18,7 @@ from volgraph.translators.features.shard.sizes import SIZE_KEY
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.translators.storage.memory.sparse import PAGE
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 FAILURES_AT = {"die": 13, "down": 23, "lose": 29, "refuse": 31}
 """Each way to fail is tried at every so many calls."""

@@ -11,7 +11,7 @@ from tests.support.cluster.unify_bench import breaches, unified
 from volgraph.graph import ROOT_LOC, EntryLockCommand, Fd, Flock, Loc, LockCommand, LockType
 from volgraph.translators.cluster.unify.leases import surely_unlock
 
-pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.both_loops]
 
 
 async def test_a_hard_link_stays_on_the_holder_of_the_file() -> None:

@@ -38,7 +38,7 @@ def pool(folder: Path, *children: str | Afr) -> Unify:
     return Unify("pool", disks, namespace=brick(folder, "names"), scheduler="switch", cases=cases)
 
 
-def mirror(folder: Path, names: str) -> Afr:
+def mirror_of_members(folder: Path, names: str) -> Afr:
     return Afr("mirror", [brick(folder, name) for name in names])
 
 
@@ -126,7 +126,7 @@ async def test_an_old_namespace_that_a_person_has_emptied_is_built_anew(tmp_path
 @pytest.mark.parametrize("mirrored", [False, True])
 async def test_a_lost_namespace_that_turns_up_again_removes_nothing(tmp_path: Path, mirrored: bool) -> None:
     def spec() -> Unify:
-        return pool(tmp_path, *(mirror(tmp_path, "ac") if mirrored else "a", "b"))
+        return pool(tmp_path, *(mirror_of_members(tmp_path, "ac") if mirrored else "a", "b"))
 
     await write(spec(), x_a=b"a", x_b=b"b")
     (tmp_path / "b").rename(tmp_path / "unplugged")
@@ -169,22 +169,22 @@ async def test_a_disk_of_a_volume_that_has_come_further_can_be_added(tmp_path: P
 
 @pytest.mark.anyio
 async def test_two_copies_of_a_mirror_are_not_adopted_as_two_disks(tmp_path: Path) -> None:
-    await write(mirror(tmp_path, "ab"), photo=b"twice")
+    await write(mirror_of_members(tmp_path, "ab"), photo=b"twice")
     async with volgraph.open(pool(tmp_path, *"abc")) as vol:
         with pytest.raises(OSError, match=r"b is kept out: it is a copy of the same mirror as a \(make that mirror"):
             await look_over(vol.graph, adopt=True)
         assert await error_of(accept(vol.graph, "b")) == errno.EINVAL
         assert await error_of(vol.listdir("/")) == errno.EIO
-    async with volgraph.open(mirror(tmp_path, "ab")) as vol:
+    async with volgraph.open(mirror_of_members(tmp_path, "ab")) as vol:
         assert (await vol.heal(verify=True)).clean
 
-    await adopt(pool(tmp_path, mirror(tmp_path, "ab"), "c"))
+    await adopt(pool(tmp_path, mirror_of_members(tmp_path, "ab"), "c"))
     assert [(tmp_path / name / "photo").read_bytes() for name in "ab"] == [b"twice"] * 2
 
 
 @pytest.mark.anyio
 async def test_the_second_copy_is_kept_out_if_it_is_added_later(tmp_path: Path) -> None:
-    await write(mirror(tmp_path, "ab"), photo=b"twice")
+    await write(mirror_of_members(tmp_path, "ab"), photo=b"twice")
     await adopt(pool(tmp_path, "b", "c"))
     async with volgraph.open(pool(tmp_path, *"abc")) as vol:
         await look_over(vol.graph)
@@ -363,7 +363,7 @@ async def test_a_restored_disk_gets_its_directories_to_their_present_places(tmp_
 @pytest.mark.parametrize(("inbox", "keep"), [("m", "z"), ("z", "m")])
 async def test_a_namespace_is_built_from_the_newer_disks(tmp_path: Path, newer: str, inbox: str, keep: str) -> None:
     def spec() -> Unify:
-        return pool(tmp_path, "a", "b" if newer == "disk" else mirror(tmp_path, "cd"))
+        return pool(tmp_path, "a", "b" if newer == "disk" else mirror_of_members(tmp_path, "cd"))
 
     async with volgraph.open(spec()) as vol:
         for path in (inbox, f"{inbox}/trip", keep):
@@ -387,10 +387,10 @@ async def test_a_namespace_is_built_from_the_newer_disks(tmp_path: Path, newer: 
 @pytest.mark.anyio
 @pytest.mark.parametrize("disk", ["with its files", "empty"])
 async def test_a_disk_that_has_become_a_copy_of_the_mirror_is_missed_no_more(tmp_path: Path, disk: str) -> None:
-    await write(pool(tmp_path, mirror(tmp_path, "cd"), "b", "e"), x_a=b"a", x_b=b"b")
+    await write(pool(tmp_path, mirror_of_members(tmp_path, "cd"), "b", "e"), x_a=b"a", x_b=b"b")
     if disk == "empty":
         shutil.rmtree(tmp_path / "b")
-    async with volgraph.open(spec := pool(tmp_path, mirror(tmp_path, "cdb"), "e")) as vol:
+    async with volgraph.open(spec := pool(tmp_path, mirror_of_members(tmp_path, "cdb"), "e")) as vol:
         await accept(vol.graph, "b", join=disk != "empty")
         if disk == "empty":
             assert spec.members.left_out == {"b"}
@@ -404,7 +404,7 @@ async def test_a_disk_that_has_become_a_copy_of_the_mirror_is_missed_no_more(tmp
 @pytest.mark.anyio
 async def test_a_folder_that_both_copies_of_a_mirror_have_got_alone_is_no_conflict(tmp_path: Path) -> None:
     def spec() -> Unify:
-        return pool(tmp_path, mirror(tmp_path, "cd"), "b")
+        return pool(tmp_path, mirror_of_members(tmp_path, "cd"), "b")
 
     await write(spec(), x_a=b"x")
     for away in "dc":

@@ -15,7 +15,7 @@ from volgraph.translators.cluster.unify.policies import POLICIES, Policy, Room, 
 from volgraph.translators.storage.memory import Memory
 from volgraph.translators.storage.memory.sparse import PAGE
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 GIB = 1 << 30
 ROOMS = [

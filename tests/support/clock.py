@@ -1,0 +1,75 @@
+"""Event loops with a clock that tests control, for modules marked `virtual_time`.
+
+With `autojump` (the default), time does not follow the wall clock: it jumps to the next timer whenever all tasks wait.
+A sleep then costs nothing, and a timeout cannot expire because the machine is busy. This suits only tests that use no
+threads or other processes, since the loop does not know that it is waiting for them.
+
+With `autojump=False`, time runs normally, and the test calls `jump` to make a long timeout expire.
+
+Unlike `volgraph.testing.run`, these loops run tasks in their usual order and support sockets and async fixtures.
+"""
+
+import asyncio
+import selectors
+import time
+
+import pytest
+
+TURN_SECONDS = 1e-5
+"""The virtual duration of one turn of the loop, so that timers also fire beside a task that never waits."""
+
+
+class _Selector(selectors.DefaultSelector):
+    def __init__(self, autojump):
+        super().__init__()
+        self.autojump = autojump
+        self.skipped = 0.0
+
+    def select(self, timeout=None):
+        if not self.autojump or timeout is None:
+            return super().select(timeout)
+        events = super().select(0)
+        self.skipped += TURN_SECONDS + (0 if events else timeout)
+        return events
+
+
+class _Loop(asyncio.SelectorEventLoop):
+    def __init__(self, autojump):
+        self.selector = _Selector(autojump)
+        super().__init__(self.selector)
+
+    def time(self):
+        return self.selector.skipped + (0 if self.selector.autojump else time.monotonic())
+
+
+class _TrioTurns:
+    def after_io_wait(self, timeout):
+        jump(TURN_SECONDS)
+
+
+def backend_options(backend, autojump=True):
+    """Return the options of `anyio.run` for such a loop."""
+    if backend == "asyncio":
+        return {"loop_factory": lambda: _Loop(autojump)}
+    from trio.testing import MockClock
+
+    if not autojump:
+        return {"clock": MockClock(rate=1)}
+    return {"clock": MockClock(autojump_threshold=0), "instruments": [_TrioTurns()]}
+
+
+def jump(seconds):
+    """Advance the clock of the running loop."""
+    try:
+        asyncio.get_running_loop().selector.skipped += seconds
+    except RuntimeError:
+        import trio
+
+        trio.lowlevel.current_clock().jump(seconds)
+
+
+virtual_asyncio = pytest.mark.parametrize("anyio_backend", [("asyncio", backend_options("asyncio"))], ids=["asyncio"])
+"""Run a test on asyncio only, in virtual time."""
+
+real_asyncio = pytest.mark.parametrize("anyio_backend", ["asyncio"])
+"""Run a test on asyncio only, in real time: for a test with threads in a `virtual_time` module."""
