@@ -169,7 +169,7 @@ class VolumeNames(VolumeAttributes):
         await caller.wind(caller.top.mkdir, caller.making(), place.loc, allowed, caller.umask)
 
     async def makedirs(self, path: StrPath, mode: int = 0o777, exist_ok: bool = False) -> None:
-        """Create a directory and any missing ancestors. As in `os.makedirs`, `mode` does not apply to the ancestors.
+        """Create a directory and any missing ancestors. The ancestors get `mode` plus full access for the owner.
 
         Raise ENOTDIR if an ancestor is not a directory, and EEXIST if the name is taken, unless it is a directory and
         `exist_ok` is set.
@@ -180,7 +180,7 @@ class VolumeNames(VolumeAttributes):
             missing.append(above)
         for each in reversed(missing):
             try:
-                await self.mkdir(each)
+                await self.mkdir(each, mode | 0o700)
             except FileExistsError:
                 continue  # another client created it first
         try:

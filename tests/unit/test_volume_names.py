@@ -358,8 +358,8 @@ async def test_an_error_names_what_the_caller_named_and_no_name_inside_the_brick
     assert str(caught.value).endswith("File name too long: '/link'")
 
 
-async def test_makedirs_applies_the_mode_only_to_the_last_directory(vol: Volume) -> None:
+async def test_makedirs_leaves_the_ancestors_usable_by_their_owner(vol: Volume) -> None:
     vol._caller.umask = 0o022
     await vol.makedirs("/a/b/c", 0o500)
 
-    assert [(await vol.stat(path)).st_mode & 0o777 for path in ("/a", "/a/b", "/a/b/c")] == [0o755, 0o755, 0o500]
+    assert [(await vol.stat(path)).st_mode & 0o777 for path in ("/a", "/a/b", "/a/b/c")] == [0o700, 0o700, 0o500]
