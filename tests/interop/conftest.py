@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.gluster.glusterd import Cluster, running_cluster
 from tests.support.gluster.real_gluster import Gluster
 
 
@@ -21,6 +22,12 @@ def _end_in_order_on_sigterm() -> Iterator[None]:
 @pytest.fixture
 def gluster(tmp_path: Path) -> Iterator[Gluster]:
     with Gluster(tmp_path) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with running_cluster(tmp_path_factory.mktemp("cluster")) as running:
         yield running
 
 

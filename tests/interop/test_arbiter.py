@@ -4,31 +4,25 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 import volgraph
-from tests.support.gluster.cluster_volumes import HEAL_SECONDS, mounted, unequal
-from tests.support.gluster.glusterd import Cluster, Volume, running_cluster
-from tests.support.gluster.real_gluster import wait_until
+from tests.support.cases import soak
+from tests.support.gluster.cluster_volumes import mounted, unequal
+from tests.support.gluster.glusterd import Cluster, Volume
 from tests.support.gluster.trees import fill_a_little, in_child, seen
 from tests.support.scenarios.brick_contents import contents, marks, without_links
+from tests.support.waiting import wait_until
 from volgraph.command import main
 
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        yield cluster
+BRICK, ARBITER = 1, 2
 
 
 def with_arbiter(cluster: Cluster, name: str, healer: str = "volgraph") -> Volume:
-    volume = cluster.volume(name, "replica", "3", "arbiter", "1", bricks=3, start=False)
-    volume.set(cluster_self_heal_daemon="on" if healer == "glustershd" else "off")
-    volume.start()
-    return volume
+    daemon = "on" if healer == "glustershd" else "off"
+    return cluster.volume(name, "replica", "3", "arbiter", "1", bricks=3, cluster_self_heal_daemon=daemon)
 
 
 def is_healed(volume: Volume) -> bool:
@@ -63,8 +57,9 @@ def test_each_reads_all_that_the_other_has_written(cluster: Cluster, tmp_path: P
     assert main(["heal", "--info", volume.url]) == 0
 
 
-@pytest.mark.parametrize("healer", ["volgraph", "glustershd"])
-@pytest.mark.parametrize("away", [1, 2], ids=["a brick", "the arbiter"])
+@pytest.mark.parametrize(
+    ("healer", "away"), [("volgraph", BRICK), ("volgraph", ARBITER), ("glustershd", BRICK), soak("glustershd", ARBITER)]
+)
 def test_a_brick_that_is_killed_in_the_middle_is_healed(cluster: Cluster, healer: str, away: int) -> None:
     volume = with_arbiter(cluster, f"by-{healer}-{away}", healer)
     with volgraph.open_sync(volume.url) as vol:
@@ -85,7 +80,7 @@ def test_a_brick_that_is_killed_in_the_middle_is_healed(cluster: Cluster, healer
 
     if healer == "volgraph":
         assert main(["heal", volume.url]) == 0
-    wait_until(lambda: is_healed(volume), f"{healer} heals", HEAL_SECONDS)
+    wait_until(lambda: is_healed(volume), f"{healer} heals")
     assert bytes_on(volume.bricks[2]) == 0
     with volgraph.open_sync(volume.url) as vol:
         assert vol.read_bytes("/d/3") == b"changed"

@@ -5,30 +5,24 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 import volgraph
-from tests.support.gluster.cluster_volumes import HEAL_SECONDS, mirrored_with_a_directory, mounted, unequal
-from tests.support.gluster.glusterd import Cluster, Volume, running_cluster
-from tests.support.gluster.real_gluster import wait_until
+from tests.support.gluster.cluster_volumes import mirrored_with_a_directory, mounted, unequal
+from tests.support.gluster.glusterd import Cluster, Volume
 from tests.support.gluster.trees import fill_a_little, in_child, seen
 from tests.support.gluster.volfiles import replicate_volfile
 from tests.support.paths import ROOT
+from tests.support.waiting import wait_until
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.healing.crawl import Crawler
 from volgraph.volspec import parse
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        yield cluster
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +66,7 @@ def test_a_mount_notices_what_is_overwritten(photos: Volume) -> None:
             assert file.read_bytes() == b"old."
             before = file.stat()
             overwrite(vol, f"/{name}")
-            wait_until(lambda file=file: file.read_bytes() != b"old.", f"the mount shows it: {name}", 5)  # type: ignore[misc]
+            wait_until(lambda file=file: file.read_bytes() != b"old.", f"the mount shows it: {name}")  # type: ignore[misc]
 
             after = file.stat()
             assert file.read_bytes() == vol.read_bytes(f"/{name}")
@@ -91,9 +85,9 @@ def test_a_rename_onto_itself_changes_nothing(photos: Volume) -> None:
 
 @pytest.mark.parametrize("healer", ["volgraph", "glustershd"])
 def test_a_brick_that_is_killed_in_the_middle_is_healed(cluster: Cluster, healer: str) -> None:
-    volume = cluster.volume(f"by-{healer}", "replica", "3", bricks=3, start=False)
-    volume.set(cluster_self_heal_daemon="on" if healer == "glustershd" else "off")
-    volume.start()
+    volume = cluster.volume(
+        f"by-{healer}", "replica", "3", bricks=3, cluster_self_heal_daemon="on" if healer == "glustershd" else "off"
+    )
     with volgraph.open_sync(volume.url) as vol:
         vol.mkdir("/d")
         for number in range(30):
@@ -118,7 +112,7 @@ def test_a_brick_that_is_killed_in_the_middle_is_healed(cluster: Cluster, healer
 
     if healer == "volgraph":
         assert main(["heal", volume.url]) == 0
-    wait_until(lambda: not unequal(volume.bricks), f"{healer} heals", HEAL_SECONDS)
+    wait_until(lambda: not unequal(volume.bricks), f"{healer} heals")
     assert sorted(os.listdir(volume.bricks[1] / "d")) == expected
     with volgraph.open_sync(volume.url) as vol:
         assert vol.read_bytes("/d/3") == b"changed"
@@ -129,9 +123,7 @@ def test_a_heal_finds_what_the_real_healer_has_marked_since_it_began(
 ) -> None:
     """glustershd fills a directory with empty files, marks them, and may leave them for its next round. Here the first
     list of our heal is cut down to that directory."""
-    volume = cluster.volume("marked-later", "replica", "3", bricks=3, start=False)
-    volume.set(cluster_self_heal_daemon="off")
-    volume.start()
+    volume = cluster.volume("marked-later", "replica", "3", bricks=3, cluster_self_heal_daemon="off")
     with volgraph.open_sync(volume.url) as vol:
         vol.write_bytes("/f", b"old")
         volume.kill_brick(1)
@@ -165,7 +157,7 @@ def test_a_brick_that_glusterd_replaces_takes_part(cluster: Cluster) -> None:
         vol.unlink("/0")
         vol.write_bytes("/while it is filled", b"x")
         assert {vol.read_bytes(f"/{number}") for number in range(1, 20)} == {b"text"}
-        wait_until(lambda: not unequal(volume.bricks), "the new brick is filled", HEAL_SECONDS)
+        wait_until(lambda: not unequal(volume.bricks), "the new brick is filled")
 
 
 def test_an_open_program_uses_a_brick_that_is_added(cluster: Cluster) -> None:
@@ -176,7 +168,7 @@ def test_an_open_program_uses_a_brick_that_is_added(cluster: Cluster) -> None:
         with vol.open("/open", "w") as file, file.lock():
             file.write(b"first ")
             cluster.gluster("volume", "add-brick", volume.name, "replica", "3", f"{cluster.host}:{new}", "force")
-            wait_until(lambda: "growing-client-2" in str(vol.status()), "glusterd has told of the new brick", 20)
+            wait_until(lambda: "growing-client-2" in str(vol.status()), "glusterd has told of the new brick")
             vol.write_bytes("/after", b"text")
             file.write(b"second")
         assert (new / "after").read_text() == "text"
@@ -286,9 +278,7 @@ OFTEN_SET = {
 
 
 def test_options_that_administrators_set_do_not_keep_a_volume_from_opening(cluster: Cluster) -> None:
-    volume = cluster.volume("tuned", "replica", "2", bricks=2, start=False)
-    volume.set(**OFTEN_SET)
-    volume.start()
+    volume = cluster.volume("tuned", "replica", "2", bricks=2, **OFTEN_SET)
     with mounted(volume) as mount, volgraph.open_sync(volume.url) as vol:
         vol.write_bytes("/f", b"text")
         assert (mount.path / "f").read_bytes() == b"text"
@@ -462,7 +452,7 @@ def test_a_mirror_knows_a_volume_and_what_was_missed_after_it_has_moved_to_anoth
     old, new = (f"{cluster.host}:{folder}" for folder in (volume.bricks[0], volume.bricks[0].with_name("moving1")))
     cluster.gluster("volume", "add-brick", "moving", new, "force")
     cluster.gluster("volume", "remove-brick", "moving", old, "start")
-    wait_until(lambda: "completed" in cluster.gluster("volume", "remove-brick", "moving", old, "status"), "moved", 60)
+    wait_until(lambda: "completed" in cluster.gluster("volume", "remove-brick", "moving", old, "status"), "moved")
     cluster.gluster("volume", "remove-brick", "moving", old, "commit")
 
     assert main(["heal", spec]) == 0

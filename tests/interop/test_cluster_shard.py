@@ -2,34 +2,24 @@
 
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from typing import Any
 
 import pytest
 
 import volgraph
-from tests.support.gluster.glusterd import Volume, running_cluster
-from tests.support.gluster.real_gluster import Gluster, Kept, Mount, wait_until
+from tests.support.gluster.cluster_volumes import mounted
+from tests.support.gluster.glusterd import Cluster, Volume
+from tests.support.waiting import wait_until
 
 MIB = 1 << 20
 BLOCK = 4 * MIB
 
 
 @pytest.fixture(scope="module")
-def images(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Volume]:
-    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        volume = cluster.volume("images", "replica", "2", bricks=4, start=False)
-        volume.set(features_shard="on", features_shard_block_size="4MB")
-        volume.start()
-        yield volume
-
-
-@contextmanager
-def mounted(volume: Volume, kernel_keeps: Kept = "nothing") -> Iterator[Mount]:
-    with Gluster(volume.cluster.folder) as gluster:
-        yield gluster.mount(f"mount-{time.monotonic_ns()}", volume.volfile, kernel_keeps)
+def images(cluster: Cluster) -> Volume:
+    return cluster.volume("images", "replica", "2", bricks=4, features_shard="on", features_shard_block_size="4MB")
 
 
 def blocks(volume: Volume) -> set[str]:
@@ -79,12 +69,12 @@ def test_each_sees_what_the_other_cuts_and_overwrites(images: Volume) -> None:
         assert file.read_bytes() == data
         vol.truncate("/changed", 9 * MIB)
         expected = bytearray(data[: 9 * MIB])
-        wait_until(lambda: file.read_bytes() == expected, "the mount shows the shorter file", 5)
+        wait_until(lambda: file.read_bytes() == expected, "the mount shows the shorter file")
         for offset in (BLOCK - 2, BLOCK + 100):
             with vol.open("/changed", "r+") as ours:
                 ours.pwrite(b"ours", offset)
             expected[offset : offset + 4] = b"ours"
-            wait_until(lambda: file.read_bytes() == expected, f"the mount shows the write at {offset}", 5)
+            wait_until(lambda: file.read_bytes() == expected, f"the mount shows the write at {offset}")
 
         with open(file, "r+b") as theirs:
             theirs.seek(2 * BLOCK - 3)
@@ -150,11 +140,11 @@ def test_the_blocks_go_when_nobody_has_the_file_open(images: Volume) -> None:
             with vol.open("/ours") as ours:
                 vol.unlink("/theirs")
                 (mount.path / "ours").unlink()
-                time.sleep(1)
+                time.sleep(1)  # time for a wrong deletion to happen; the test does not depend on it
                 assert ours.pread(9, 9 * MIB) == os.pread(theirs.fileno(), 9, 9 * MIB) == data[9 * MIB : 9 * MIB + 9]
         vol.write_bytes("/last", data)
         vol.unlink("/last")
         last = mount.path / "any"
         last.write_bytes(data)
         last.unlink()  # a real client then looks for markers
-        wait_until(lambda: not blocks(images) and not markers(images), "the blocks are gone", 30)
+        wait_until(lambda: not blocks(images) and not markers(images), "the blocks are gone")

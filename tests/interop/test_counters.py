@@ -6,6 +6,7 @@ from contextlib import ExitStack
 import attrs
 import pytest
 
+from tests.support.cases import soak
 from tests.support.gluster.changelogs import NOTHING, Found, Left, left_on
 from tests.support.gluster.differences import (
     ALL,
@@ -20,12 +21,23 @@ from tests.support.gluster.differences import (
 )
 from tests.support.gluster.gfapi import require_gfapi
 from tests.support.gluster.histories import HISTORIES, History
-from tests.support.gluster.mirrors import Mirror, Play, mirror
+from tests.support.gluster.mirrors import Mirror, Play, running_mirror
 from tests.support.gluster.real_gluster import require_gluster
 from tests.support.gluster.sessions import Kind
 from tests.support.gluster.volfiles import Option
 
 PLAYED = [(history, optimistic) for history in HISTORIES for optimistic in history.optimistic]
+SOAK_ONLY = {
+    ("first_copy_away", False),
+    ("second_copy_away", True),
+    ("brick_and_client_killed_in_the_midst", True),
+    ("two_of_three_refuse", True),
+}
+"""Variants that show no difference beyond those of the other cases."""
+CASES = [
+    soak((history, optimistic)) if (history.name, optimistic) in SOAK_ONLY else (history, optimistic)
+    for history, optimistic in PLAYED
+]
 
 MirrorOf = Callable[[History], Mirror]
 
@@ -48,7 +60,7 @@ def mirror_of(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MirrorOf]:
             key = history.copies, history.troubled
             if key not in made:
                 folder = tmp_path_factory.mktemp("mirror") / "bricks"
-                made[key] = running.enter_context(mirror(folder, history.copies, troubled=history.troubled))
+                made[key] = running.enter_context(running_mirror(folder, history.copies, troubled=history.troubled))
             return made[key]
 
         yield given
@@ -67,13 +79,13 @@ def played(kind: Kind, history: History, optimistic: bool, where: Mirror) -> Out
     play = Play(kind, where, top, options)
     try:
         history.play(play)
-        play.quiet()
+        play.finish()
     finally:
         play.leave()
     return Outcome(left_on(where.directories, top), play.answers)
 
 
-@pytest.mark.parametrize("case", PLAYED, ids=name_of)
+@pytest.mark.parametrize("case", CASES, ids=name_of)
 def test_a_history_leaves_what_it_leaves_with_glusterfs(case: tuple[History, bool], mirror_of: MirrorOf) -> None:
     history, optimistic = case
     where = mirror_of(history)

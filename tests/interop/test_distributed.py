@@ -5,29 +5,23 @@ import errno
 import os
 import random
 import shutil
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import anyio
 import pytest
 
 import volgraph
-from tests.support.gluster.glusterd import Cluster, Volume, running_cluster
-from tests.support.gluster.real_gluster import Gluster, Mount, wait_until
+from tests.support.gluster.cluster_volumes import mounted
+from tests.support.gluster.glusterd import Cluster, Volume
+from tests.support.gluster.mounts import failed
 from tests.support.gluster.trees import fill_a_little, in_child, seen
+from tests.support.waiting import wait_until
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc
 from volgraph.translators import Distribute
 from volgraph.translators.cluster.distribute.layouts import LAYOUT_KEY
 from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY
 from volgraph.translators.cluster.distribute.names import child_for_new
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        yield cluster
 
 
 @pytest.fixture(scope="module")
@@ -40,12 +34,6 @@ def three(cluster: Cluster) -> Volume:
 def pairs(cluster: Cluster) -> Volume:
     """Over two pairs of copies."""
     return cluster.volume("pairs", "replica", "2", bricks=4)
-
-
-@contextmanager
-def mounted(volume: Volume) -> Iterator[Mount]:
-    with Gluster(volume.cluster.folder) as gluster:
-        yield gluster.mount(f"mount-{volume.name}-{random.randrange(1 << 32)}", volume.volfile)
 
 
 @pytest.mark.parametrize("name", ["three", "pairs"])
@@ -134,13 +122,13 @@ def test_a_directory_that_is_half_renamed_loses_no_file(
     anyio.run(rename_on_one_child, volume.url, b"old", b"new")
     if who == "a mount":
         with mounted(volume) as mount:
-            errno_of(os.listdir, mount.path / looks)
+            failed(os.listdir, mount.path / looks)
     with volgraph.open_sync(volume.url) as vol:
         if who == "this client":
-            assert errno_of(vol.listdir, f"/{looks}") in (0, errno.ENOENT)
+            assert failed(vol.listdir, f"/{looks}") in (0, errno.ENOENT)
         else:
             for each in vol.listdir("/"):
-                errno_of(vol.stat, f"/{each}")
+                failed(vol.stat, f"/{each}")
         (left,) = vol.listdir("/")
         assert {file: vol.read_bytes(f"/{left}/{file}") for file in vol.listdir(f"/{left}")} == texts
         vol.rmtree(f"/{left}")
@@ -153,17 +141,17 @@ def test_without_a_brick_its_files_are_missed_and_the_rest_goes_on(three: Volume
             vol.write_bytes(f"/{number}", b"text")
         away = sorted(os.listdir(three.bricks[1]))
         three.kill_brick(1)
-        wait_until(lambda: errno_of(vol.listdir, "/") == errno.ENOTCONN, "the listing says that names may be missing")
+        wait_until(lambda: failed(vol.listdir, "/") == errno.ENOTCONN, "the listing says that names may be missing")
         for number in range(12):
             expected = errno.ENOTCONN if str(number) in away else 0
-            assert errno_of(vol.read_bytes, f"/{number}") == expected
-        made = [name for name in map(chr, range(97, 117)) if errno_of(vol.mkdir, f"/{name}") == 0]
+            assert failed(vol.read_bytes, f"/{number}") == expected
+        made = [name for name in map(chr, range(97, 117)) if failed(vol.mkdir, f"/{name}") == 0]
         assert made
         assert all(os.path.isdir(mount.path / name) for name in made)
         vol.write_bytes(f"/{next(str(number) for number in range(12) if str(number) not in away)}", b"new")
 
         three.start()
-        wait_until(lambda: errno_of(vol.listdir, "/") == 0, "the brick is back")
+        wait_until(lambda: failed(vol.listdir, "/") == 0, "the brick is back")
         assert sorted(vol.listdir("/")) == sorted([*map(str, range(12)), *made])
         assert all(vol.stat(f"/{name}") and (three.bricks[1] / name).is_dir() for name in made)
         wait_until(lambda: sorted(os.listdir(mount.path)) == sorted(vol.listdir("/")), "the mount sees the brick")
@@ -171,14 +159,6 @@ def test_without_a_brick_its_files_are_missed_and_the_rest_goes_on(three: Volume
             (mount.path / name / "theirs").touch()
             vol.write_bytes(f"/{name}/ours", b"")
             assert sorted(os.listdir(mount.path / name)) == sorted(vol.listdir(f"/{name}")) == ["ours", "theirs"]
-
-
-def errno_of(call: Callable[..., object], *args: object) -> int:
-    try:
-        call(*args)
-    except OSError as error:
-        return error.errno or -1
-    return 0
 
 
 def test_a_volume_grows_while_both_work(cluster: Cluster) -> None:

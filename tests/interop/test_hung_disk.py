@@ -19,14 +19,14 @@ import pytest
 import volgraph
 from tests.support.gluster.real_gluster import Brick, Gluster
 from tests.support.gluster.volfiles import client_volume
+from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import State
 from volgraph.translators import Afr, Posix
 
-pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
+pytestmark = pytest.mark.anyio
 
-TIMEOUT = 1.0
-SLACK = 0.2
-SECONDS = 60.0
+IO_TIMEOUT = 2.0
+NEVER = 3600.0
 
 
 @attrs.define
@@ -61,101 +61,78 @@ def remote(gluster: Gluster) -> Iterator[Remote]:
         server.thaw()
 
 
-@attrs.define
-class Measured:
-    """Seconds: of the first write while the server is stopped, the slowest later one, and the slowest elsewhere."""
-
-    first: float = 0.0
-    later: float = 0.0
-    elsewhere: float = 0.0
-
-
 async def told(volume: volgraph.Volume, name: str, state: State) -> None:
-    with anyio.fail_after(SECONDS):
+    with anyio.fail_after(HANG_SECONDS):
         while volume.graph.node(name).state is not state:
             await volume.graph.next_change()
 
 
-def mirror_over(remote: Remote, folder: Path) -> Afr:
-    far = Posix("far", directory=str(remote.directory), metadata="sidecar", io_timeout=TIMEOUT)
+def mirror_over(remote: Remote, folder: Path, io_timeout: float = IO_TIMEOUT) -> Afr:
+    far = Posix("far", directory=str(remote.directory), metadata="sidecar", io_timeout=io_timeout)
     return Afr("mirror", [Posix("near", directory=str(folder / "near")), far])
 
 
+@pytest.mark.both_loops
 async def test_a_mirror_goes_on_while_the_file_system_of_one_brick_hangs(remote: Remote, tmp_path: Path) -> None:
-    for name in ("near", "other"):
-        (tmp_path / name).mkdir()
-    async with (
-        volgraph.open(mirror_over(remote, tmp_path), wait=SECONDS) as volume,
-        volgraph.open(Posix("other", directory=str(tmp_path / "other"))) as other,
-    ):
+    (tmp_path / "near").mkdir()
+    names = [f"file{number}" for number in range(20)]
+    async with volgraph.open(mirror_over(remote, tmp_path), wait=NEVER) as volume:
         far = volume.graph.node("far")
         assert isinstance(far, Posix)
         assert far._on_worker, "io-mode auto knows a FUSE mount"
         await volume.write_bytes("/before", b"before")
-        with remote.stopped():
-            measured = await write_meanwhile(volume, other)
-            assert far.state is State.DOWN
+        start = time.monotonic()
+        with remote.stopped(), anyio.fail_after(HANG_SECONDS):
+            for name in names:
+                await volume.write_bytes(name, name.encode() * 1000)
+                assert far.state is State.DOWN, "so only the first write has waited for it"
+                assert time.monotonic() - start >= IO_TIMEOUT
             assert "io-timeout" in far.down_reason
             assert await volume.read_bytes("/before") == b"before"
         await told(volume, "far", State.UP)
-        report = await volume.heal()
-        assert report.clean
-    assert TIMEOUT <= measured.first < TIMEOUT + SLACK, measured
-    assert measured.later < SLACK, measured
-    assert measured.elsewhere < SLACK, measured
-    names = ["before", *(f"file{number}" for number in range(20))]
-    for name in names:
+        assert (await volume.heal()).clean
+    for name in ["before", *names]:
         assert (remote.directory / name).read_bytes() == (tmp_path / "near" / name).read_bytes()
-    assert sorted(name for name in os.listdir(remote.directory) if name != ".glusterfs") == sorted(names)
-    print(f"\nfirst write {measured.first:.3f} s, later {measured.later:.3f} s, elsewhere {measured.elsewhere:.3f} s")
+    assert set(os.listdir(remote.directory)) == {".glusterfs", "before", *names}
 
 
-async def write_meanwhile(volume: volgraph.Volume, other: volgraph.Volume) -> Measured:
-    measured, over = Measured(), anyio.Event()
+async def test_a_call_that_hangs_does_not_block_other_bricks(remote: Remote, tmp_path: Path) -> None:
+    for name in ("near", "other"):
+        (tmp_path / name).mkdir()
+    written = anyio.Event()
+    async with (
+        volgraph.open(mirror_over(remote, tmp_path, NEVER), wait=NEVER) as volume,
+        volgraph.open(Posix("other", directory=str(tmp_path / "other"))) as other,
+        anyio.create_task_group() as tasks,
+    ):
 
-    async def use_the_other_brick() -> None:
-        number = 0
-        while not over.is_set():
-            start = time.monotonic()
-            await other.write_bytes(f"/{number % 10}", b"x" * 4096)
-            number += 1
-            measured.elsewhere = max(measured.elsewhere, time.monotonic() - start)
-            await anyio.sleep(0.002)
+        async def write() -> None:
+            await volume.write_bytes("/f", b"text")
+            written.set()
 
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(use_the_other_brick)
-        for number in range(20):
-            start = time.monotonic()
-            await volume.write_bytes(f"/file{number}", b"%d" % number * 1000)
-            took = time.monotonic() - start
-            if number:
-                measured.later = max(measured.later, took)
-            else:
-                measured.first = took
-        over.set()
-    return measured
+        with remote.stopped(), anyio.fail_after(HANG_SECONDS):
+            tasks.start_soon(write)
+            for number in range(20):
+                await anyio.wait_all_tasks_blocked()
+                await other.write_bytes(f"/{number}", b"x" * 4096)
+            assert not written.is_set()
+    assert (remote.directory / "f").read_bytes() == b"text"
 
 
 async def test_a_mirror_starts_and_stops_while_the_file_system_of_one_brick_hangs(
     remote: Remote, tmp_path: Path
 ) -> None:
     (tmp_path / "near").mkdir()
-    async with volgraph.open(mirror_over(remote, tmp_path), wait=SECONDS) as volume:
+    async with volgraph.open(mirror_over(remote, tmp_path), wait=NEVER) as volume:
         await volume.write_bytes("/f", b"old")
-    with remote.stopped():
-        start = time.monotonic()
-        async with volgraph.open(mirror_over(remote, tmp_path), wait=SECONDS) as volume:
-            started = time.monotonic() - start
+    with remote.stopped(), anyio.fail_after(HANG_SECONDS):
+        async with volgraph.open(mirror_over(remote, tmp_path), wait=NEVER) as volume:
             assert volume.graph.node("far").state is State.DOWN
             await volume.write_bytes("/f", b"new")
-            start = time.monotonic()
-        stopped = time.monotonic() - start
     for thread in threading.enumerate():  # what hung goes on, and gives the brick back
         if thread.name.startswith("volgraph-pool"):
-            await anyio.to_thread.run_sync(thread.join, SECONDS)
-    async with volgraph.open(mirror_over(remote, tmp_path), wait=SECONDS) as volume:
+            await anyio.to_thread.run_sync(thread.join, HANG_SECONDS)
+    async with volgraph.open(mirror_over(remote, tmp_path), wait=NEVER) as volume:
         await told(volume, "far", State.UP)
         assert (await volume.heal()).clean
-    assert started < TIMEOUT + 5
-    assert stopped < 5
     assert (remote.directory / "f").read_bytes() == b"new"

@@ -11,14 +11,16 @@ import pytest
 
 import volgraph
 from tests.support.gluster.cluster_volumes import mirrored_with_a_directory
-from tests.support.gluster.glusterd import Cluster, Volume, running_cluster
+from tests.support.gluster.glusterd import Cluster, Volume
 from volgraph.command import main
 
 NAMES = [f"{folder}/f{number}" for folder in ("", "/d") for number in range(12)]
 
 
 @attrs.define
-class Mirror:
+class Hybrid:
+    """A mirror of a cluster volume and a local directory."""
+
     volume: Volume
     spec: str
     local: Path
@@ -51,14 +53,8 @@ class Mirror:
             return {vol.read_bytes(path) for path in paths if path != "/d"}
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        yield cluster
-
-
 @pytest.fixture
-def mirror(cluster: Cluster, tmp_path: Path) -> Mirror:
+def hybrid(cluster: Cluster, tmp_path: Path) -> Hybrid:
     """Each file holds its own path."""
     volume = cluster.volume(f"v{len(os.listdir(cluster.folder / 'bricks'))}", bricks=2)
     spec = mirrored_with_a_directory(volume, tmp_path)
@@ -66,86 +62,86 @@ def mirror(cluster: Cluster, tmp_path: Path) -> Mirror:
         vol.mkdir("/d")
         for name in NAMES:
             vol.write_bytes(name, name.encode())
-    return Mirror(volume, spec, tmp_path / "local")
+    return Hybrid(volume, spec, tmp_path / "local")
 
 
 def test_all_files_of_a_lost_brick_are_missed_and_put_back_also_those_that_were_renamed(
-    mirror: Mirror, capsys: pytest.CaptureFixture[str]
+    hybrid: Hybrid, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    renamed = mirror.on_second_brick()[0]
-    with mirror.without_local_disk() as vol:
+    renamed = hybrid.on_second_brick()[0]
+    with hybrid.without_local_disk() as vol:
         vol.rename(renamed, "/renamed")
-    mirror.volume.kill_brick(1)
-    assert main(["status", mirror.spec]) == 0
-    assert f"gluster volume start {mirror.volume.name} force" in capsys.readouterr().out
-    mirror.volume.start()
-    mirror.lose_second_brick()
+    hybrid.volume.kill_brick(1)
+    assert main(["status", hybrid.spec]) == 0
+    assert f"gluster volume start {hybrid.volume.name} force" in capsys.readouterr().out
+    hybrid.volume.start()
+    hybrid.lose_second_brick()
 
-    assert main(["status", "--check", mirror.spec]) == 1
-    assert f"copy {mirror.volume.name}-watched misses" in "".join(capsys.readouterr())
-    assert main(["heal", mirror.spec]) == 0
-    assert mirror.contents() == {name.encode() for name in NAMES}
-    assert main(["status", "--check", mirror.spec]) == 0
+    assert main(["status", "--check", hybrid.spec]) == 1
+    assert f"copy {hybrid.volume.name}-watched misses" in "".join(capsys.readouterr())
+    assert main(["heal", hybrid.spec]) == 0
+    assert hybrid.contents() == {name.encode() for name in NAMES}
+    assert main(["status", "--check", hybrid.spec]) == 0
 
 
 @pytest.mark.parametrize("by", ["the mirror", "another client"])
-def test_a_lost_name_that_is_made_again_takes_nothing_from_the_local_disk(mirror: Mirror, by: str) -> None:
-    name = mirror.on_second_brick()[0]
-    mirror.lose_second_brick()
-    with mirror.without_local_disk() if by == "the mirror" else volgraph.open_sync(mirror.volume.url) as vol:
+def test_a_lost_name_that_is_made_again_takes_nothing_from_the_local_disk(hybrid: Hybrid, by: str) -> None:
+    name = hybrid.on_second_brick()[0]
+    hybrid.lose_second_brick()
+    with hybrid.without_local_disk() if by == "the mirror" else volgraph.open_sync(hybrid.volume.url) as vol:
         vol.write_bytes(name, b"new")
 
     for _ in range(2):
-        main(["heal", "--verify", mirror.spec])
-        assert name.encode() in {file.read_bytes() for file in mirror.local.glob("f*")}
-    assert b"new" in mirror.contents()
+        main(["heal", "--verify", hybrid.spec])
+        assert name.encode() in {file.read_bytes() for file in hybrid.local.glob("f*")}
+    assert b"new" in hybrid.contents()
 
 
-def test_an_older_file_of_the_same_size_is_not_read_from_the_cluster(mirror: Mirror) -> None:
+def test_an_older_file_of_the_same_size_is_not_read_from_the_cluster(hybrid: Hybrid) -> None:
     """As on a brick that was restored."""
-    with volgraph.open_sync(mirror.volume.url) as vol:
+    with volgraph.open_sync(hybrid.volume.url) as vol:
         vol.write_bytes("/f1", b"old")
         vol.utime("/f1", (10**9, 10**9))
-    with volgraph.open_sync(mirror.spec) as vol, pytest.raises(OSError, match="differ"):
+    with volgraph.open_sync(hybrid.spec) as vol, pytest.raises(OSError, match="differ"):
         vol.read_bytes("/f1")
 
 
 @pytest.mark.parametrize("brick", [0, 1])
 def test_all_files_are_listed_and_read_while_a_brick_is_dead(
-    mirror: Mirror, brick: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    hybrid: Hybrid, brick: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    mirror.volume.kill_brick(brick)
-    assert main(["cp", "-r", f"{mirror.spec}:/", str(tmp_path / "out")]) == 0
+    hybrid.volume.kill_brick(brick)
+    assert main(["cp", "-r", f"{hybrid.spec}:/", str(tmp_path / "out")]) == 0
     assert "its files are read from local, without changes that were not healed yet" in caplog.text
     assert {file.read_bytes() for file in (tmp_path / "out").rglob("f*")} == {name.encode() for name in NAMES}
 
-    mirror.volume.start()
-    assert main(["status", "--check", mirror.spec]) == 0
+    hybrid.volume.start()
+    assert main(["status", "--check", hybrid.spec]) == 0
 
 
-def test_a_local_disk_that_has_missed_names_does_not_complete_a_listing(mirror: Mirror) -> None:
-    with mirror.without_local_disk() as vol:
+def test_a_local_disk_that_has_missed_names_does_not_complete_a_listing(hybrid: Hybrid) -> None:
+    with hybrid.without_local_disk() as vol:
         for number in range(12):
             vol.write_bytes(f"/new{number}", b"")
-    mirror.volume.kill_brick(1)
-    with volgraph.open_sync(mirror.spec) as vol, pytest.raises(OSError, match="may have more of its files"):
+    hybrid.volume.kill_brick(1)
+    with volgraph.open_sync(hybrid.spec) as vol, pytest.raises(OSError, match="may have more of its files"):
         vol.listdir("/")
 
 
 @pytest.mark.parametrize("edit", [b"/F1", b"a longer text"])
 def test_the_edit_of_another_client_is_kept_if_the_mirror_writes_the_file_without_the_cluster(
-    mirror: Mirror, edit: bytes
+    hybrid: Hybrid, edit: bytes
 ) -> None:
-    with volgraph.open_sync(mirror.spec) as vol:
+    with volgraph.open_sync(hybrid.spec) as vol:
         vol.utime("/f1", (10**9, 10**9))
-    with volgraph.open_sync(mirror.volume.url) as vol:
+    with volgraph.open_sync(hybrid.volume.url) as vol:
         vol.write_bytes("/f1", edit)
     for brick in (0, 1):
-        mirror.volume.kill_brick(brick)
-    with volgraph.open_sync(mirror.spec) as vol:
+        hybrid.volume.kill_brick(brick)
+    with volgraph.open_sync(hybrid.spec) as vol:
         vol.write_bytes("/f1", b"by the mirror")
-    mirror.volume.start()
+    hybrid.volume.start()
 
-    main(["heal", mirror.spec])
-    assert {edit, b"by the mirror"} <= mirror.contents()
-    assert {edit, b"by the mirror"} <= {file.read_bytes() for file in mirror.local.glob("f1*")}
+    main(["heal", hybrid.spec])
+    assert {edit, b"by the mirror"} <= hybrid.contents()
+    assert {edit, b"by the mirror"} <= {file.read_bytes() for file in hybrid.local.glob("f1*")}

@@ -10,7 +10,7 @@ from tests.support.gluster.our_server import our_server
 from tests.support.gluster.real_gluster import Gluster
 from volgraph.translators import Afr, Client
 
-pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
+pytestmark = pytest.mark.anyio
 
 
 def copy_on(remote: tuple[int, str], name: str) -> Client:

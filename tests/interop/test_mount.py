@@ -9,24 +9,26 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from itertools import product
 from pathlib import Path
 
 import pytest
 
+from tests.support.cases import soak_except
 from tests.support.gluster.mounts import (
     MIRROR,
     UNIFY,
     Mounted,
+    afr_volume,
     bricks,
     failed,
-    mirror,
     mounted,
     open_to_all,
     python,
     served,
     shell,
 )
-from tests.support.gluster.real_gluster import wait_until
+from tests.support.waiting import wait_until
 from volgraph.translators.storage import acl
 
 YEAR_1950 = -631152000
@@ -35,13 +37,13 @@ YEAR_1950 = -631152000
 STACKS = ("mirror", "local-and-served", "unify-of-mirrors")
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="module", params=STACKS)
 def mount(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
     folder = open_to_all(tmp_path_factory.mktemp("mount"))
     with ExitStack() as stack:
         spec = {"mirror": MIRROR, "unify-of-mirrors": UNIFY}.get(request.param)
         if spec is None:
-            spec = bricks("a") + stack.enter_context(served(folder, "b")) + mirror("mirror", "ab")
+            spec = bricks("a") + stack.enter_context(served(folder, "b")) + afr_volume("mirror", "ab")
         yield stack.enter_context(mounted(folder, "--allow-other", spec=spec))
 
 
@@ -336,23 +338,29 @@ PROGRAMS = (
     capabilities,
     refusals,
     moved_only_to_a_free_name,
-    removed_while_listed,
-    changed_while_listed,
     copied_in_the_kernel,
     locked_as_it_is_open,
     temporary_files,
 )
 
 
-CASES = [(stack, program) for stack in STACKS for program in PROGRAMS]
-for slow in (removed_while_listed, changed_while_listed):  # so many names take half a minute over a wire
-    CASES.remove(("local-and-served", slow))
-
-
-@pytest.mark.parametrize(
-    ("mount", "program"), CASES, indirect=["mount"], ids=[f"{stack}-{program.__name__}" for stack, program in CASES]
-)
+@pytest.mark.parametrize("program", PROGRAMS)
 def test_a_program_sees_the_same_as_in_a_plain_directory(mount: Mounted, program: Callable[[Path], object]) -> None:
+    compare(mount, program)
+
+
+LISTINGS = soak_except(
+    product(STACKS, [removed_while_listed, changed_while_listed]),
+    ci=[("mirror", removed_while_listed), ("mirror", changed_while_listed), ("unify-of-mirrors", changed_while_listed)],
+)
+
+
+@pytest.mark.parametrize(("mount", "program"), LISTINGS, indirect=["mount"])
+def test_a_long_listing_is_the_same_as_in_a_plain_directory(mount: Mounted, program: Callable[[Path], object]) -> None:
+    compare(mount, program)
+
+
+def compare(mount: Mounted, program: Callable[[Path], object]) -> None:
     results = []
     for above in (mount.plain, mount.path):
         (above / program.__name__).mkdir()

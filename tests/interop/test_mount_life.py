@@ -24,9 +24,9 @@ from tests.support.gluster.mounts import (
     PATIENCE,
     VOLGRAPH,
     abort,
+    afr_volume,
     bricks,
     failed,
-    mirror,
     mounted,
     need_fuse,
     prepared,
@@ -181,13 +181,13 @@ def test_a_mount_waits_for_a_server_that_starts_later(folder: Path, free_tcp_por
     with served(folder, "ab") as clients:
         there = re.search(r"remote-port (\d+)", clients)
         assert there is not None
-    late = clients.replace(there[1], str(free_tcp_port)) + mirror("mirror", "ab")
+    late = clients.replace(there[1], str(free_tcp_port)) + afr_volume("mirror", "ab")
     again = (folder / "served.vol").read_text().replace("listen-port 0", f"listen-port {free_tcp_port}")
     (folder / "served.vol").write_text(again)
     (folder / "mirror.vol").write_text(late.format(folder=folder))
     words = [*VOLGRAPH, "mount", "--background", "-o", "wait=60", str(folder / "mirror.vol"), str(folder / "mnt")]
     with subprocess.Popen(words, stdout=subprocess.PIPE) as mount:
-        time.sleep(2)
+        time.sleep(2)  # time to give up wrongly; the test does not depend on it
         assert mount.poll() is None
         with subprocess.Popen([*VOLGRAPH, "serve", str(folder / "served.vol")], stdout=subprocess.PIPE) as server:
             assert mount.wait(PATIENCE) == 0
@@ -246,7 +246,6 @@ def test_a_program_mounts_the_volume_that_it_has_open(folder: Path) -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.both_loops
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_a_mount_on_the_event_loop_of_a_program(folder: Path) -> None:
     async with volgraph_library.open(folder / "mirror.vol") as volume, volume.mounted(folder / "mnt") as directory:
@@ -311,7 +310,7 @@ def test_a_file_in_conflict_is_an_error_until_a_person_decides(folder: Path) -> 
     with mounted(folder) as mount:
         path = mount.path / "f"
         path.write_text("text")
-        time.sleep(1.2)  # the kernel asks again
+        time.sleep(1.2)  # at least the default --cache, so that the kernel asks again
         (folder / "a/f").write_text("an edit")
         (folder / "b/f").write_text("another edit")
         assert os.listdir(mount.path) == ["f"]

@@ -13,18 +13,29 @@ from unittest import mock
 import pytest
 
 import volgraph
-from tests.support.gluster.mounts import abort, failed, need_fuse, prepared
+from tests.support.gluster.mounts import abort, failed, need_fuse, prepared, wait_for_lock_request
+from tests.support.waiting import HANG_SECONDS, POLL_SECONDS
 from volgraph.mounting.device import Device
 from volgraph.mounting.kernel import Request
 from volgraph.mounting.nodes import Nodes
 from volgraph.mounting.outdated import Outdated
 from volgraph.volume_sync import VolumeSync
 
-SECONDS = 3.0
+OBSERVE_SECONDS = 1.0
+"""How long to watch for an event that must not happen. A slow machine cannot make it happen."""
 WAITS = "import fcntl, sys; file = open(sys.argv[1], 'r+'); print(flush=True); fcntl.lockf(file, fcntl.LOCK_EX)"
 
 
-def files_stay_known(volume: VolumeSync, directory: Path) -> bool:
+def happens(condition: Callable[[], object], *, expected: bool) -> bool:
+    deadline = time.monotonic() + (HANG_SECONDS if expected else OBSERVE_SECONDS)
+    while not condition():
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(POLL_SECONDS)
+    return True
+
+
+def files_stay_known(volume: VolumeSync, directory: Path, is_planted: bool) -> bool:
     """The kernel forgets a removed file, and goes on with the others that it has seen beside it."""
     for name in "abc":
         (directory / name).write_text(name)
@@ -32,45 +43,33 @@ def files_stay_known(volume: VolumeSync, directory: Path) -> bool:
     (directory / "b").unlink()
     (directory / "c").unlink()
     try:
-        for _ in range(100):  # the kernel tells a little later what it has forgotten
-            if failed(os.utime, held):
-                return False
-            time.sleep(0.01)
-        return True
+        return not happens(lambda: failed(os.utime, held), expected=is_planted)  # the kernel sends FORGET later
     finally:
         failed(os.close, held)
 
 
-def waiting_programs_can_be_ended(volume: VolumeSync, directory: Path) -> bool:
+def waiting_programs_can_be_ended(volume: VolumeSync, directory: Path, is_planted: bool) -> bool:
     (directory / "lock").touch()
     with (directory / "lock").open("r+") as file:
         fcntl.lockf(file, fcntl.LOCK_EX)
         waiting = subprocess.Popen([sys.executable, "-I", "-c", WAITS, directory / "lock"], stdout=subprocess.PIPE)
         assert waiting.stdout is not None
         waiting.stdout.readline()
-        time.sleep(0.5)
+        wait_for_lock_request(waiting.pid, directory)
         waiting.terminate()
         try:
-            waiting.wait(SECONDS)
-        except subprocess.TimeoutExpired:
-            return False
+            return happens(lambda: waiting.poll() is not None, expected=not is_planted)
         finally:
             fcntl.lockf(file, fcntl.LOCK_UN)
             waiting.communicate()
-    return True
 
 
-def new_contents_are_read(volume: VolumeSync, directory: Path) -> bool:
+def new_contents_are_read(volume: VolumeSync, directory: Path, is_planted: bool) -> bool:
     volume.write_bytes("/f", b"old")
     with (directory / "f").open("rb", buffering=0) as file:
         assert file.read() == b"old"
         volume.write_bytes("/f", b"new")
-        until = time.monotonic() + SECONDS
-        while os.pread(file.fileno(), 9, 0) != b"new":
-            if time.monotonic() > until:
-                return False
-            time.sleep(0.01)
-    return True
+        return happens(lambda: os.pread(file.fileno(), 9, 0) == b"new", expected=not is_planted)
 
 
 def forgets_another_object(nodes: Nodes, number: int, lookups: int) -> None:
@@ -100,15 +99,15 @@ PLANTED = {
 
 @pytest.mark.parametrize(("where", "name", "broken", "check"), PLANTED.values(), ids=PLANTED)
 def test_a_planted_bug_is_found(
-    tmp_path: Path, where: type, name: str, broken: Any, check: Callable[[VolumeSync, Path], bool]
+    tmp_path: Path, where: type, name: str, broken: Any, check: Callable[[VolumeSync, Path, bool], bool]
 ) -> None:
     need_fuse()
     directory = prepared(tmp_path) / "mnt"
     with volgraph.open_sync(tmp_path / "mirror.vol") as volume:
         try:
             with volume.mounted(directory, cache=600):
-                assert check(volume, directory)
+                assert check(volume, directory, False)
             with mock.patch.object(where, name, broken), volume.mounted(directory, cache=600):
-                assert not check(volume, directory)
+                assert not check(volume, directory, True)
         finally:
             abort(directory)

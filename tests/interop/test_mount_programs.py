@@ -7,14 +7,13 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from itertools import product
 from pathlib import Path
 
 import pytest
 
+from tests.support.cases import soak_except
 from tests.support.gluster.mounts import PATIENCE, STACKS, Mounted, coming_and_going, python, stack_mounted, volgraph
-from tests.support.paths import ROOT
-
-SOURCE = ROOT / "tests"
 
 SQLITE = """
 import os, sqlite3, sys
@@ -47,13 +46,20 @@ def run(*command: str | Path, where: Path) -> str:
     return done.stdout
 
 
+def make_tree(top: Path) -> None:
+    for number in range(8):
+        path = top / f"directory{number % 2}" / f"file{number}"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(f"line of file {number}\n" * 4**number)
+
+
 def git(where: Path) -> None:
     who = ("-c", "user.name=n", "-c", "user.email=e@localhost")
-    run("git", "init", "-q", "-b", "main", "first", where=where)
-    run("cp", "-r", SOURCE / "interop", "first/interop", where=where)
+    run("git", "init", "-q", "--template=", "-b", "main", "first", where=where)
+    make_tree(where / "first/tree")
     run("git", "add", ".", where=where / "first")
     run("git", *who, "commit", "-qm", "one", where=where / "first")
-    run("git", "clone", "-q", "first", "second", where=where)
+    run("git", "clone", "-q", "--template=", "first", "second", where=where)
     (where / "second/new").write_text("new")
     run("git", "add", "new", where=where / "second")
     run("git", *who, "commit", "-qam", "two", where=where / "second")
@@ -63,7 +69,8 @@ def git(where: Path) -> None:
 
 
 def archives(where: Path) -> None:
-    run("cp", "-a", SOURCE / "interop", "tree", where=where)
+    make_tree(where / "source")
+    run("cp", "-a", "source", "tree", where=where)
     run("tar", "cf", "tree.tar", "tree", where=where)
     (where / "unpacked").mkdir()
     run("tar", "xf", "tree.tar", "-C", "unpacked", where=where)
@@ -105,13 +112,32 @@ def build(where: Path) -> None:
     assert run("ar", "t", "all.a", where=where).split() == [f"{number}.o" for number in range(1, 9)]
 
 
-@pytest.fixture(scope="module", params=STACKS)
-def mount(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
-    with stack_mounted(request.param, tmp_path_factory.mktemp("programs")) as running:
+@pytest.fixture
+def mount(stack: str, tmp_path: Path) -> Iterator[Mounted]:
+    """After the test, check that both replicas have ended up equal."""
+    with stack_mounted(stack, tmp_path) as running:
         yield running
+        assert running.end() == 0
+        healed = volgraph("heal", "--verify", running.spec)
+        assert healed.returncode == 0, healed.stdout + healed.stderr
+        assert differences(filecmp.dircmp(running.folder / "a", running.folder / "b", ignore=[".glusterfs"])) == []
 
 
-@pytest.mark.parametrize("program", [git, archives, databases, editor, build], ids=lambda program: program.__name__)
+PROGRAMS = soak_except(
+    product(STACKS, [git, archives, databases, editor, build]),
+    ci=[
+        ("disks", git),
+        ("disks", build),
+        ("disks", databases),
+        ("a disk and a server", databases),
+        ("a disk and a server", editor),
+        ("a unify of mirrors", archives),
+        ("a unify of mirrors", editor),
+    ],
+)
+
+
+@pytest.mark.parametrize(("stack", "program"), PROGRAMS)
 def test_a_program_does_not_notice_that_a_copy_comes_and_goes(mount: Mounted, program: Callable[[Path], None]) -> None:
     where = mount.path / program.__name__
     where.mkdir()
@@ -119,7 +145,17 @@ def test_a_program_does_not_notice_that_a_copy_comes_and_goes(mount: Mounted, pr
         program(where)
 
 
-@pytest.mark.parametrize("module", ["test_shutil", "test_tempfile", "test_mmap", "test_zipfile", "test_fcntl"])
+PYTHON_TESTS = soak_except(
+    product(STACKS, ["test_shutil", "test_tempfile", "test_mmap", "test_zipfile", "test_fcntl"]),
+    ci=[
+        ("disks", "test_tempfile"),
+        ("disks", "test_mmap"),
+        ("a disk and a server", "test_fcntl"),
+    ],
+)
+
+
+@pytest.mark.parametrize(("stack", "module"), PYTHON_TESTS)
 def test_pythons_own_tests_pass_in_it(mount: Mounted, module: str) -> None:
     if importlib.util.find_spec("test.test_shutil") is None:
         pytest.skip(f"NOT RUN: the tests of Python (apt install libpython3.{sys.version_info.minor}-testsuite)")
@@ -133,14 +169,6 @@ def test_pythons_own_tests_pass_in_it(mount: Mounted, module: str) -> None:
             mount.steps += 1
             said += line
     assert (tests.returncode, mount.aborted_in) == (0, ""), said[-6000:]
-
-
-def test_in_the_end_both_copies_are_equal(mount: Mounted) -> None:
-    assert "has lost b" in mount.log
-    assert mount.end() == 0
-    healed = volgraph("heal", "--verify", mount.spec)
-    assert healed.returncode == 0, healed.stdout + healed.stderr
-    assert differences(filecmp.dircmp(mount.folder / "a", mount.folder / "b", ignore=[".glusterfs"])) == []
 
 
 def differences(compared: filecmp.dircmp[str]) -> list[str]:

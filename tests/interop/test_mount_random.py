@@ -10,17 +10,22 @@ from pathlib import Path
 import attrs
 import pytest
 
+from tests.support.cases import soak, soak_except
 from tests.support.gluster.mounts import STACKS, Mounted, stack_mounted, volgraph
-from tests.support.gluster.real_gluster import wait_until
 
-STEPS = 4000
 NAMES = ("a", "b", "c", "d/a", "d/b", "d/e/a", "d", "d/e", "f")
 SIZE_MAX = 300_000
 
+MOUNTS = soak_except(
+    [f"{stack}, cache {cache}" for stack in STACKS for cache in "01"],
+    ci=["disks, cache 0", "disks, cache 1", "a disk and a server, cache 1", "a unify of mirrors, cache 0"],
+)
+each_length = pytest.mark.parametrize("steps", [1200, soak(4000)])
 
-@pytest.fixture(scope="module", params=[(stack, cache) for stack in STACKS for cache in "01"], ids=", cache ".join)
+
+@pytest.fixture(scope="module", params=MOUNTS)
 def mount(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
-    stack, cache = request.param
+    stack, cache = request.param.split(", cache ")
     with stack_mounted(stack, tmp_path_factory.mktemp("random"), "--cache", cache) as running:
         yield running
 
@@ -183,37 +188,34 @@ def shown(st: os.stat_result) -> object:
     return st.st_mode, None if stat.S_ISDIR(st.st_mode) else (st.st_nlink, st.st_size)
 
 
-def test_random_steps_give_the_same(mount: Mounted) -> None:
-    compare(mount, 1, {})
+@each_length
+def test_random_steps_give_the_same(mount: Mounted, steps: int) -> None:
+    compare(mount, 1, steps, {})
 
 
-def test_the_same_while_a_copy_is_lost_and_healed(mount: Mounted) -> None:
+@each_length
+def test_the_same_while_a_copy_is_lost_and_healed(mount: Mounted, steps: int) -> None:
     """Files stay open meanwhile."""
 
-    def lose() -> None:
-        losses = mount.log.count("has lost b")
-        (mount.folder / "b").rename(mount.folder / "lost")
-        wait_until(lambda: mount.log.count("has lost b") > losses, "b is lost")
-
     def heal() -> None:
-        returns = mount.log.count("has b back")
-        (mount.folder / "lost").rename(mount.folder / "b")
-        wait_until(lambda: mount.log.count("has b back") > returns, "b is back")
+        mount.restore_b()
         healed = volgraph("heal", mount.spec)
         assert healed.returncode == 0, healed.stdout + healed.stderr
 
-    compare(mount, 2, {500: lose, 1200: heal, 2000: lose, 3000: heal})
+    compare(
+        mount, 2, steps, {steps // 8: mount.lose_b, steps // 3: heal, steps // 2: mount.lose_b, steps * 3 // 4: heal}
+    )
 
 
-def compare(mount: Mounted, seed: int, events: Mapping[int, Callable[[], None]]) -> None:
+def compare(mount: Mounted, seed: int, steps: int, events: Mapping[int, Callable[[], None]]) -> None:
     """`events`: what happens before the step of each number."""
     players = []
     for above in (mount.plain, mount.path):
-        root = above / str(seed)
+        root = above / f"{seed}-{steps}"
         root.mkdir()
         players.append(Player(root, random.Random(seed)))
     try:
-        for number in range(STEPS):
+        for number in range(steps):
             if number in events:
                 events[number]()
             expected, found = (player.step() for player in players)

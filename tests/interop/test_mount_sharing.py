@@ -7,7 +7,6 @@ import signal
 import sqlite3
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -20,8 +19,8 @@ from tests.support.gluster.mounts import (
     UNIFY,
     Mounted,
     abort,
+    afr_volume,
     failed,
-    mirror,
     mounted,
     need_fuse,
     open_to_all,
@@ -29,9 +28,11 @@ from tests.support.gluster.mounts import (
     served,
     shell,
     volgraph,
+    wait_for_lock_request,
 )
-from tests.support.gluster.real_gluster import Gluster, wait_until
+from tests.support.gluster.real_gluster import Gluster
 from tests.support.gluster.volfiles import replicate_volfile
+from tests.support.waiting import wait_until
 
 USER, OTHER = 65534, 65533
 
@@ -129,9 +130,9 @@ def test_a_program_that_waits_for_a_lock_can_be_killed(mount: Mounted, kind: str
     with path.open("r+") as file:
         getattr(fcntl, kind)(file, fcntl.LOCK_EX)
         with locking(path, kind) as waiting:
-            time.sleep(0.5)  # it has asked before, or asks now: it cannot get the lock in either case
+            wait_for_lock_request(waiting.pid, mount.path)
             waiting.send_signal(signal.SIGTERM)
-            assert waiting.wait(10) == -signal.SIGTERM
+            assert waiting.wait(PATIENCE) == -signal.SIGTERM
         getattr(fcntl, kind)(file, fcntl.LOCK_UN)
         with locking(path, kind) as next_one:
             assert next_one.stdout is not None
@@ -167,7 +168,7 @@ def two_machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Pat
     need_fuse()
     folder = tmp_path_factory.mktemp("machines")
     with served(folder, "ab") as clients:
-        spec = clients + mirror("mirror", "ab")
+        spec = clients + afr_volume("mirror", "ab")
         (folder / "one").mkdir()
         (folder / "two").mkdir()
         with (
@@ -246,9 +247,9 @@ def _text(path: Path) -> str:
 def test_a_mount_heals_what_a_program_with_an_old_spec_has_changed(tmp_path: Path) -> None:
     """That program does not know the third copy, and has ended."""
     need_fuse()
-    with served(tmp_path, "abc") as clients, mounted(tmp_path, spec=clients + mirror("mirror", "abc")) as mount:
+    with served(tmp_path, "abc") as clients, mounted(tmp_path, spec=clients + afr_volume("mirror", "abc")) as mount:
         (mount.path / "f").write_text("text")
-        (tmp_path / "old.vol").write_text(clients + mirror("mirror", "ab"))
+        (tmp_path / "old.vol").write_text(clients + afr_volume("mirror", "ab"))
         (mount.plain / "f").write_text("changed")
         assert volgraph("cp", mount.plain / "f", f"{tmp_path}/old.vol:/f").returncode == 0
         assert (tmp_path / "c/f").read_text() == "text"

@@ -10,13 +10,9 @@ import pytest
 
 from tests.support.gluster.gfapi import Gfapi, in_child, require_gfapi
 from tests.support.gluster.our_server import OurServer, ToldMount, our_server
-from tests.support.gluster.real_gluster import Gluster, Mount, wait_until
+from tests.support.gluster.real_gluster import Gluster, Mount, program
 from tests.support.gluster.volfiles import client_volume, replicate_volfile
-
-
-def program(*command: str | Path) -> str:
-    """What a program prints; in a process of its own, because a mount that hangs would hold us too."""
-    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout
+from tests.support.waiting import wait_until
 
 
 def shell(script: str, folder: Path) -> str:

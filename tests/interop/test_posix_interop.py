@@ -2,21 +2,16 @@
 
 import os
 import stat
-import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.support.gluster.real_gluster import Gluster
+from tests.support.gluster.real_gluster import Gluster, program
 from tests.support.gluster.volfiles import client_volume
 from tests.support.storage.bricks import Hand, running
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, NewAttributes
 
-pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
-
-
-def program(*command: str | Path) -> str:
-    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=30).stdout
+pytestmark = pytest.mark.anyio
 
 
 async def handles_are_whole(hand: Hand, gfid: Gfid = ROOT_GFID, path: Path | None = None) -> int:

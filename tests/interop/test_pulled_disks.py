@@ -6,13 +6,15 @@ import shutil
 import struct
 import subprocess
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 import volgraph
 from tests.support.gluster.disk_images import mounted
-from volgraph.translators import Afr, Posix
+from tests.support.mirrors import disk_mirror
+from volgraph.translators import Posix
 
 pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root"),
@@ -39,20 +41,18 @@ def test_the_next_program_knows_that_the_disk_may_have_lost_writes(tmp_path: Pat
     os.truncate(image, 16 << 20)
     subprocess.run(["mkfs.ext4", "-q", image], check=True)
 
-    def mirror() -> Afr:
-        copies = [Posix("a", directory=str(disk / "a")), Posix("b", directory=str(other))]
-        return Afr("mirror", copies, self_heal_daemon=False, read_subvolume="a")
+    new_graph = partial(disk_mirror, disk / "a", other, self_heal_daemon=False, read_subvolume="a")
 
     with mounted(image, disk):
         (disk / "a").mkdir()
-        with volgraph.open_sync(mirror()) as vol:
+        with volgraph.open_sync(new_graph()) as vol:
             vol.write_bytes("/x", b"old")
-        with suppress(OSError), volgraph.open_sync(mirror()) as vol:  # the end cannot be put on record
+        with suppress(OSError), volgraph.open_sync(new_graph()) as vol:  # the end cannot be put on record
             subprocess.run(["sync", "-f", disk], check=True)  # in tests a brick syncs nothing itself
             vol.write_bytes("/new", b"a photo")
             if is_pulled:
                 pull(disk)
-    with mounted(image, disk), volgraph.open_sync(mirror()) as vol:
+    with mounted(image, disk), volgraph.open_sync(new_graph()) as vol:
         assert [brick.suspect for brick in vol.graph.find(Posix)] == [is_pulled, False]
         assert vol.read_bytes("/new") == b"a photo"
         assert vol.heal(verify=True).clean

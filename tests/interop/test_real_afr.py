@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import product
 from pathlib import Path
 
 import anyio
@@ -16,21 +17,23 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.gluster.real_gluster import Brick, Gluster, Mount, wait_until
+from tests.support.cases import soak_except
+from tests.support.gluster.real_gluster import PROGRAM_SECONDS, Brick, Gluster, Mount
 from tests.support.gluster.volfiles import heal_daemon_volfile, replicate_volfile
 from tests.support.scenarios.brick_contents import contents, differences, marks, without_gfids, without_links
 from tests.support.scenarios.real_trees import LocalFiles, Plan, make_tree, plan
 from tests.support.scenarios.serving import Served
+from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.graph import ROOT_LOC, Call, State, XattropKind
 from volgraph.graph.missed import MISSED_KEY, UNKNOWN, Missed, copy_tag, pack
 from volgraph.translators import Afr, Client
 from volgraph.translators.cluster.afr.changelog import Field, Kind, packed
 
-pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
+pytestmark = pytest.mark.anyio
 
 FILES = 120
 TREE = b"/tree/"
-SECONDS = 60.0
+REAL, OURS = "real bricks", "our bricks"
 
 
 @pytest.fixture(scope="module")
@@ -107,10 +110,10 @@ class Pair:
             str(self.tree),
             str(mount.path / "tree"),
         ]
-        subprocess.run(command, check=True, timeout=SECONDS)
+        subprocess.run(command, check=True, timeout=PROGRAM_SECONDS)
 
 
-@pytest.fixture(params=["real bricks", "our bricks"])
+@pytest.fixture(params=[REAL, OURS])
 def pair(request: pytest.FixtureRequest, gluster: Gluster, tmp_path: Path) -> Iterator[Pair]:
     folder = tmp_path / "expected"
     folder.mkdir()
@@ -123,7 +126,7 @@ def pair(request: pytest.FixtureRequest, gluster: Gluster, tmp_path: Path) -> It
 def _bricks(
     kind: str, gluster: Gluster, folder: Path
 ) -> Iterator[tuple[Sequence[Brick | Served], list[tuple[int, str]]]]:
-    if kind == "real bricks":
+    if kind == REAL:
         real = [gluster.brick(name) for name in ("b0", "b1")]
         yield real, [brick.remote for brick in real]
         return
@@ -153,7 +156,7 @@ async def told(volume: volgraph.Volume, number: int, state: State) -> None:
     the child who it is before it takes part."""
     mirror = volume.graph.node("mirror")
     assert isinstance(mirror, Afr)
-    with anyio.fail_after(SECONDS):
+    with anyio.fail_after(HANG_SECONDS):
         while (number in mirror.copies.up) is not (state is State.UP):
             await volume.graph.next_change()
 
@@ -165,7 +168,7 @@ async def heal(volume: volgraph.Volume) -> None:
 
 def heal_with_the_daemon(gluster: Gluster, pair: Pair) -> None:
     daemon = gluster.heal_daemon("shd", heal_daemon_volfile(pair.remotes))
-    wait_until(lambda: not pair.counters_of_glusterfs(), "the daemon has healed everything", SECONDS)
+    wait_until(lambda: not pair.counters_of_glusterfs(), "the daemon has healed everything")
     daemon.stop()
 
 
@@ -173,7 +176,14 @@ def mount_of(gluster: Gluster, pair: Pair) -> Mount:
     return gluster.mount("mnt", replicate_volfile(pair.remotes))
 
 
-@pytest.mark.parametrize("lost", [0, 1])
+def each_loss(*, ci: list[tuple[str, int]]) -> pytest.MarkDecorator:
+    """Parametrize by the kind of bricks and the brick that is lost."""
+    return pytest.mark.parametrize(
+        ("pair", "lost"), soak_except(product([REAL, OURS], [0, 1]), ci=ci), indirect=["pair"]
+    )
+
+
+@each_loss(ci=[(REAL, 0), (OURS, 1)])
 async def test_we_write_and_we_heal(pair: Pair, lost: int) -> None:
     async with volgraph.open(our_afr(pair.remotes)) as volume:
         await pair.fill(volume)
@@ -188,7 +198,7 @@ async def test_we_write_and_we_heal(pair: Pair, lost: int) -> None:
     assert pair.listed_names() == []
 
 
-@pytest.mark.parametrize("lost", [0, 1])
+@each_loss(ci=[(REAL, 1), (OURS, 0)])
 async def test_we_write_and_the_real_daemon_heals(gluster: Gluster, pair: Pair, lost: int) -> None:
     async with volgraph.open(our_afr(pair.remotes)) as volume:
         await pair.fill(volume)
@@ -204,7 +214,7 @@ async def test_we_write_and_the_real_daemon_heals(gluster: Gluster, pair: Pair, 
     assert pair.wrong(links=False) == []
 
 
-@pytest.mark.parametrize("lost", [0, 1])
+@each_loss(ci=[(REAL, 0), (OURS, 1)])
 async def test_the_real_client_writes_and_we_heal(gluster: Gluster, pair: Pair, lost: int) -> None:
     mount = mount_of(gluster, pair)
     await pair.fill_through(mount)
@@ -219,7 +229,7 @@ async def test_the_real_client_writes_and_we_heal(gluster: Gluster, pair: Pair, 
     assert pair.wrong() == []
 
 
-@pytest.mark.parametrize("lost", [0, 1])
+@each_loss(ci=[(OURS, 0)])
 async def test_the_real_client_writes_and_the_real_daemon_heals(gluster: Gluster, pair: Pair, lost: int) -> None:
     mount = mount_of(gluster, pair)
     await pair.fill_through(mount)

@@ -1,18 +1,13 @@
 """The harness itself: what the interop tests rely on holds between GlusterFS's own programs."""
 
 import os
-import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.support.gluster.real_gluster import Brick, Gluster, Mount, free_port, is_mount_point, wait_until
+from tests.support.gluster.real_gluster import Brick, Gluster, Mount, free_port, is_mount_point, program
 from tests.support.gluster.volfiles import client_volume, replicate_volfile
-
-
-def program(*command: str | Path) -> str:
-    """What a program prints. A mount is used by programs, because those can be timed out."""
-    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=30).stdout
+from tests.support.waiting import wait_until
 
 
 def heal_queue(brick: Brick) -> list[str]:

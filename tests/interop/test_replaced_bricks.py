@@ -7,24 +7,14 @@ import signal
 import pytest
 
 import volgraph
-from tests.support.gluster.glusterd import running_cluster
-from tests.support.gluster.real_gluster import wait_until
 from tests.support.scenarios.histories import common
+from tests.support.waiting import wait_until
 from volgraph.command import main
 from volgraph.translators import Afr
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        yield cluster
-
-
 def without_healer(cluster, name, *kind, bricks):
-    volume = cluster.volume(name, *kind, bricks=bricks, start=False)
-    volume.set(cluster_self_heal_daemon="off")
-    volume.start()
-    return volume
+    return cluster.volume(name, *kind, bricks=bricks, cluster_self_heal_daemon="off")
 
 
 def replace(volume, number):

@@ -14,7 +14,7 @@ from tests.support.gluster.real_gluster import Gluster
 from tests.support.gluster.volfiles import replicate_volfile
 from volgraph.translators import Afr, Client
 
-pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
+pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture

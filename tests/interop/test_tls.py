@@ -12,7 +12,7 @@ from tests.support.protocol.authority import Authority
 from volgraph.graph import Graph
 from volgraph.translators import Memory, Server
 
-pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
+pytestmark = pytest.mark.anyio
 
 
 def tls(authority: Authority, name: str) -> dict[str, Option]:

@@ -10,13 +10,13 @@ import pytest
 import volgraph
 from tests.support.gluster.gfapi import require_gfapi
 from tests.support.gluster.histories import FILE, brick_and_client_killed_in_the_midst, client_killed_after_writes
-from tests.support.gluster.mirrors import Mirror, Play, mirror
-from tests.support.gluster.real_gluster import Gluster, require_gluster, wait_until
+from tests.support.gluster.mirrors import Mirror, Play, running_mirror
+from tests.support.gluster.real_gluster import Gluster, require_gluster
 from tests.support.gluster.sessions import Kind
 from tests.support.gluster.volfiles import Option, heal_daemon_volfile, replicate_volfile
 from tests.support.scenarios.brick_contents import contents, differences, marks
+from tests.support.waiting import wait_until
 
-SECONDS = 60.0
 ANNOUNCED: dict[str, Option] = {"optimistic-change-log": "off", "self-heal-daemon": "off"}
 NOT_BY_THE_DAEMON = ("rename-over", "rename-directory", "rename-directory-over")
 """Half done renames that GlusterFS's healer leaves as they are, also those of its own client: two objects at one name,
@@ -36,7 +36,7 @@ def history(request: pytest.FixtureRequest, tmp_path: Path) -> History:
 @contextmanager
 def left_by(writer: Kind, history: History, folder: Path) -> Iterator[Mirror]:
     """All bricks are back, and there are marks on them."""
-    with mirror(folder / "bricks", 2, troubled=history is brick_and_client_killed_in_the_midst) as where:
+    with running_mirror(folder / "bricks", 2, troubled=history is brick_and_client_killed_in_the_midst) as where:
         history(Play(writer, where, "top", dict(ANNOUNCED)))
         where.mend()
         assert counters(where)
@@ -69,7 +69,7 @@ def test_the_real_daemon_heals_what_our_killed_client_left(history: History, tmp
     with left_by("ours", history, tmp_path) as where:
         spec = heal_daemon_volfile([brick.remote for brick in where.bricks])
         daemon = gluster.heal_daemon("shd", spec.replace("granular-entry-heal on", "granular-entry-heal off"))
-        wait_until(lambda: not counters(where), "the daemon has healed what it can", SECONDS)
+        wait_until(lambda: not counters(where), "the daemon has healed what it can")
         daemon.stop()
         wrong = differences(*map(contents, where.directories))
         assert [each for each in wrong if not any(f"top/{place}/" in each for place in NOT_BY_THE_DAEMON)] == []
@@ -79,7 +79,7 @@ def test_the_real_daemon_heals_what_our_killed_client_left(history: History, tmp
 def test_the_real_daemon_brings_back_no_name_that_went_while_a_brick_was_away(tmp_path: Path, gluster: Gluster) -> None:
     """The brick is killed while our client keeps the directory locked, so the directory is still marked there."""
     require_gluster(tmp_path)
-    with mirror(tmp_path / "bricks", 2, troubled=True) as where:
+    with running_mirror(tmp_path / "bricks", 2, troubled=True) as where:
         play = Play("ours", where, "top", {"self-heal-daemon": "off", "eager-entry-lock": "auto"})
         play.client()
         play.do("", ("mkdir", ""), *FILE, ("create", "g", 1), ("close", 1))
@@ -91,7 +91,7 @@ def test_the_real_daemon_brings_back_no_name_that_went_while_a_brick_was_away(tm
 
         where.mend()
         daemon = gluster.heal_daemon("shd", heal_daemon_volfile([brick.remote for brick in where.bricks]))
-        wait_until(lambda: not differences(*map(contents, where.directories)), "the daemon has healed all", SECONDS)
+        wait_until(lambda: not differences(*map(contents, where.directories)), "the daemon has healed all")
         daemon.stop()
 
         assert [os.listdir(directory / "top") for directory in where.directories] == [["g"], ["g"]]

@@ -11,8 +11,6 @@ from tests.support.gluster.glusterd import Volume
 from tests.support.gluster.real_gluster import Gluster, Kept, Mount
 from tests.support.scenarios.brick_contents import contents, differences, marks, without_links
 
-HEAL_SECONDS = 30.0
-
 
 @contextmanager
 def mounted(volume: Volume, kernel_keeps: Kept = "nothing") -> Iterator[Mount]:

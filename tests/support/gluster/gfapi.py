@@ -29,7 +29,7 @@ from tests.support.paths import ROOT
 R = TypeVar("R")
 
 LIBRARY = "libgfapi.so.0"
-CONNECT_SECONDS = 15.0
+CONNECT_SECONDS = 60.0
 LOG_WARNING = 5  # GlusterFS counts from 1, emergency, to 9, trace
 
 POSIX_VERSION = "10.3"

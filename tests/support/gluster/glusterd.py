@@ -22,8 +22,9 @@ from xml.etree import ElementTree
 
 import attrs
 
-from tests.support.gluster.real_gluster import STOP_SECONDS, WORKER, Daemon, Missing, require_gluster, wait_until
+from tests.support.gluster.real_gluster import STOP_SECONDS, WORKER, Daemon, Missing, require_gluster
 from tests.support.gluster.volfiles import volume
+from tests.support.waiting import wait_until
 
 PORT = 24007
 BRICK_PORTS = range(10000 + 500 * WORKER, 10500 + 500 * WORKER)
@@ -116,10 +117,12 @@ class Cluster(Daemon):
             raise RuntimeError(f"gluster {' '.join(map(str, words))}: {done.stdout}{done.stderr}")
         return done.stdout
 
-    def volume(self, name: str, *kind: str, bricks: int, start: bool = True) -> Volume:
-        """A new volume: `cluster.volume("photos", "replica", "3", bricks=3)`."""
+    def volume(self, name: str, *kind: str, bricks: int, start: bool = True, **options: str) -> Volume:
+        """A new volume: `cluster.volume("photos", "replica", "3", bricks=3)`. `options` are as for `Volume.set`."""
         made = Volume(name, self, [self.folder / "bricks" / f"{name}{number}" for number in range(bricks)])
         self.gluster("volume", "create", name, *kind, *(f"{self.host}:{brick}" for brick in made.bricks), "force")
+        if options:
+            made.set(**options)
         if start:
             made.start()
         return made

@@ -13,7 +13,7 @@ import attrs
 
 from tests.support.gluster.changelogs import paths
 from tests.support.gluster.mirrors import Play, Step
-from tests.support.gluster.real_gluster import wait_until
+from tests.support.waiting import wait_until
 
 
 @attrs.frozen

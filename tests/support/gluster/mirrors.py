@@ -14,10 +14,11 @@ from pathlib import Path
 import attrs
 
 from tests.support.gluster.changelogs import Left, left_on
-from tests.support.gluster.real_gluster import START_SECONDS, Brick, Gluster, wait_until
+from tests.support.gluster.real_gluster import Brick, Gluster
 from tests.support.gluster.sessions import Kind, Session, Word
 from tests.support.gluster.troubled_bricks import TroubledBrick
 from tests.support.gluster.volfiles import Option, replicate_volfile
+from tests.support.waiting import HANG_SECONDS, wait_until
 
 Step = tuple[Word, ...]
 """A verb of a client, and its words. Paths are relative to the directory of the operation that it belongs to."""
@@ -47,7 +48,7 @@ class Mirror:
 
 
 @contextmanager
-def mirror(folder: Path, copies: int, *, troubled: bool) -> Iterator[Mirror]:
+def running_mirror(folder: Path, copies: int, *, troubled: bool) -> Iterator[Mirror]:
     """`troubled`: its bricks are ours, which can be told to make trouble; otherwise real ones."""
     folder.mkdir()
     names = [f"b{number}" for number in range(copies)]
@@ -94,6 +95,12 @@ class Play:
         """The client ends, once it has taken its marks back."""
         self._session = None
         self._running.close()
+
+    def finish(self) -> None:
+        """Stop the client after its last post-op. Ours completes them when it closes the volume; libgfapi may not."""
+        if self.kind == "theirs" and self._session is not None:
+            self.quiet()
+        self.leave()
 
     def kill_client(self) -> None:
         self.quiet()
@@ -145,8 +152,7 @@ class Play:
 
     def back(self, number: int) -> None:
         """It is there again, as it was; with a new client, as one that waits reconnects in its own time."""
-        self.quiet()  # a client of GlusterFS may end before it has taken its last marks back
-        self.leave()
+        self.finish()
         self.mirror.bricks[number].start()
         self.client()
 
@@ -158,7 +164,7 @@ class Play:
 
     def settle(self, longer: float = 0) -> None:
         """A client may answer before it has taken its last marks back. `longer`: seconds more than usual."""
-        wait_until(lambda: self._dirty() <= self._dirty_before, "nothing is under way", START_SECONDS + longer)
+        wait_until(lambda: self._dirty() <= self._dirty_before, "nothing is under way", HANG_SECONDS + longer)
 
     def quiet(self) -> None:
         """As settle, where some marks are to stay."""

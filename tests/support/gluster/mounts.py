@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -19,6 +20,7 @@ import attrs
 import pytest
 
 from tests.support.gluster.volfiles import volume
+from tests.support.waiting import wait_until
 
 PATIENCE = 90.0
 NEW = "a new mirror begins: if yours is not new, mount its disks first\n"
@@ -30,12 +32,12 @@ def bricks(names: str) -> str:
     return "".join(volume(name, "storage/posix", {"directory": f"{{folder}}/{name}"}) for name in names)
 
 
-def mirror(name: str, children: str) -> str:
+def afr_volume(name: str, children: str) -> str:
     return volume(name, "cluster/afr", {}, *children)
 
 
-MIRROR = bricks("ab") + mirror("mirror", "ab")
-UNIFY = bricks("abcdef") + mirror("first", "ab") + mirror("second", "cd") + mirror("names", "ef")
+MIRROR = bricks("ab") + afr_volume("mirror", "ab")
+UNIFY = bricks("abcdef") + afr_volume("first", "ab") + afr_volume("second", "cd") + afr_volume("names", "ef")
 UNIFY += volume("all", "cluster/unify", {"namespace": "names", "scheduler": "rr"}, "first", "second")
 STACKS = ("disks", "a disk and a server", "a unify of mirrors")
 
@@ -79,6 +81,18 @@ class Mounted:
     @property
     def spec(self) -> Path:
         return self.folder / "mirror.vol"
+
+    def lose_b(self) -> None:
+        """Move the brick b away, and wait until the mount has noticed."""
+        self._move("b", "lost", "has lost b")
+
+    def restore_b(self) -> None:
+        self._move("lost", "b", "has b back")
+
+    def _move(self, old: str, new: str, message: str) -> None:
+        before = self.log.count(message)
+        (self.folder / old).rename(self.folder / new)
+        wait_until(lambda: self.log.count(message) > before, f"the mount to log '{message}'")
 
     def end(self) -> int:
         """As Ctrl-C does."""
@@ -150,7 +164,7 @@ def stack_mounted(stack: str, folder: Path, *options: str) -> Iterator[Mounted]:
     with ExitStack() as later:
         spec = _often_checked(UNIFY if stack == "a unify of mirrors" else MIRROR)
         if stack == "a disk and a server":
-            spec = bricks("a") + later.enter_context(served(folder, "b", _often_checked)) + mirror("mirror", "ab")
+            spec = bricks("a") + later.enter_context(served(folder, "b", _often_checked)) + afr_volume("mirror", "ab")
         yield later.enter_context(mounted(folder, *options, spec=spec))
 
 
@@ -161,22 +175,24 @@ def _often_checked(spec: str) -> str:
 
 @contextmanager
 def coming_and_going(mount: Mounted, seconds: float = 1.0) -> Iterator[None]:
-    """The copy b is there for so many seconds, and then away for as many, again and again."""
+    """Take the replica b offline and bring it back, at least once. Each state lasts `seconds` after it is noticed."""
     over = threading.Event()
 
-    def take_away_and_bring_back() -> None:
-        while not over.wait(seconds):
-            (mount.folder / "b").rename(mount.folder / "lost")
-            time.sleep(seconds)
-            (mount.folder / "lost").rename(mount.folder / "b")
+    def cycle() -> None:
+        while True:
+            for change in (mount.lose_b, mount.restore_b):
+                over.wait(seconds)
+                change()
+            if over.is_set():
+                return
 
-    trouble = threading.Thread(target=take_away_and_bring_back)
-    trouble.start()
-    try:
-        yield
-    finally:
-        over.set()
-        trouble.join()
+    with ThreadPoolExecutor(1) as thread:
+        cycling = thread.submit(cycle)
+        try:
+            yield
+        finally:
+            over.set()
+        cycling.result()
 
 
 def abort_when_late(mount: Mounted, over: threading.Event) -> None:
@@ -204,6 +220,13 @@ def failed(call: Callable[..., object], *args: object) -> int:
     except OSError as error:
         return error.errno or -1
     return 0
+
+
+def wait_for_lock_request(pid: int, directory: Path) -> None:
+    """Wait until the mount has read the request of a process whose next blocking call is a lock."""
+    stat = Path(f"/proc/{pid}/stat")
+    wait_until(lambda: stat.read_text().rpartition(")")[2].split()[0] == "S", "the process to block")
+    os.statvfs(directory)  # the kernel hands out requests in order
 
 
 def python(program: str, *words: str | Path | int) -> subprocess.CompletedProcess[str]:

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import attrs
 
-from tests.support.gluster.real_gluster import STOP_SECONDS, Mount, wait_until
+from tests.support.gluster.real_gluster import Mount
 from tests.support.gluster.volfiles import volume
+from tests.support.waiting import HANG_SECONDS, wait_until
 
 
 @attrs.define(eq=False)
@@ -62,10 +63,10 @@ def our_server(
     finally:
         process.terminate()
         try:
-            process.wait(STOP_SECONDS)
+            process.wait(HANG_SECONDS)
         except subprocess.TimeoutExpired:
             process.kill()
-            process.wait(STOP_SECONDS)
+            process.wait(HANG_SECONDS)
         assert process.stdout is not None
         process.stdout.close()
 

@@ -18,9 +18,8 @@ import shutil
 import signal
 import socket
 import subprocess
-import time
 import unittest
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import TracebackType
@@ -29,10 +28,13 @@ from typing import Literal
 import attrs
 
 from tests.support.gluster.volfiles import Option, brick_volfile
+from tests.support.waiting import HANG_SECONDS, wait_until
 
-START_SECONDS = 20.0
 STOP_SECONDS = 5.0
+"""Grace period between SIGTERM and SIGKILL."""
 PROBE_SECONDS = 5.0
+PROGRAM_SECONDS = 300.0
+"""Guards against a hang of a program that works through a whole tree in a mount."""
 
 WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
@@ -64,6 +66,11 @@ def require_gluster(folder: Path) -> None:
         raise Missing("glusterfsd", "no trusted xattrs in the temporary folder") from None
 
 
+def program(*command: str | Path) -> str:
+    """Run a command and return its output. Unlike a system call of the test, it can be killed if a mount hangs."""
+    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=PROGRAM_SECONDS).stdout
+
+
 def require_fuse() -> None:
     """Missing, where nothing can be mounted."""
     try:
@@ -82,15 +89,6 @@ def free_port() -> int:
             _ports_given.add(port)
             return port
     raise OSError(errno.EADDRINUSE, "no free port between 20000 and 29999")
-
-
-def wait_until(ready: Callable[[], bool], what: str, seconds: float = START_SECONDS) -> None:
-    """Return when `ready` says so; TimeoutError after that many seconds. Other programs give us no event."""
-    deadline = time.monotonic() + seconds
-    while not ready():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"after {seconds} s still not: {what}")
-        time.sleep(0.02)
 
 
 @attrs.define(eq=False)
@@ -138,11 +136,7 @@ class Daemon:
     def freeze(self) -> None:
         """Stop it (SIGSTOP) as a hung machine would, and return once none of its threads runs any more."""
         self.signal(signal.SIGSTOP)
-        deadline = time.monotonic() + STOP_SECONDS
-        while any(state not in "TZ" for state in self._thread_states()):
-            if time.monotonic() > deadline:
-                raise TimeoutError(f"{self.name} does not stop")
-            time.sleep(0.002)
+        wait_until(lambda: all(state in "TZ" for state in self._thread_states()), f"{self.name} to stop")
 
     def thaw(self) -> None:
         self.signal(signal.SIGCONT)
@@ -156,7 +150,7 @@ class Daemon:
         """End at once, with nothing flushed or said: a crash. Does nothing to one that does not run."""
         if self.process is not None:
             self.signal(signal.SIGKILL)
-            self.process.wait(STOP_SECONDS)
+            self.process.wait(HANG_SECONDS)
             self.process = None
 
     def stop(self) -> None:
@@ -252,7 +246,7 @@ class Mount(Daemon):
 
     def unmount(self) -> None:
         if is_mount_point(self.path):
-            subprocess.run(["umount", "-l", self.path], check=True, capture_output=True, timeout=STOP_SECONDS)
+            subprocess.run(["umount", "-l", self.path], check=True, capture_output=True, timeout=HANG_SECONDS)
 
 
 @attrs.define(eq=False)

@@ -26,9 +26,8 @@ from typing import Literal
 import attrs
 
 from tests.support.gluster.gfapi import ROOT
-from tests.support.gluster.real_gluster import STOP_SECONDS
+from tests.support.waiting import HANG_SECONDS
 
-SECONDS = 30.0
 THREADS = 32
 
 Kind = Literal["ours", "theirs"]
@@ -81,7 +80,7 @@ class Session:
 
     def _answer(self) -> str:
         assert self.process.stdout is not None
-        ready, _, _ = select.select([self.process.stdout], [], [], SECONDS)
+        ready, _, _ = select.select([self.process.stdout], [], [], 2 * HANG_SECONDS)
         line = self.process.stdout.readline().strip() if ready else ""
         if not line:
             raise RuntimeError(f"{self.kind}: no answer")
@@ -102,10 +101,10 @@ class Session:
         assert self.process.stdout is not None
         self.process.stdin.close()
         try:
-            self.process.wait(STOP_SECONDS)
+            self.process.wait(HANG_SECONDS)
         except subprocess.TimeoutExpired:
             self.process.kill()
-            self.process.wait(STOP_SECONDS)
+            self.process.wait(HANG_SECONDS)
         self.process.stdout.close()
 
 
@@ -144,7 +143,7 @@ def done(verbs: Verbs, verb: str, *words: Word) -> str:
 
 
 def wait_to_see(verbs: Verbs, children: list[Word]) -> None:
-    deadline = time.monotonic() + SECONDS / 2
+    deadline = time.monotonic() + HANG_SECONDS
     while (up := seen(verbs)) != children:
         if time.monotonic() > deadline:
             raise TimeoutError(errno.ETIMEDOUT, f"{up} take part, and not {children}")
@@ -162,7 +161,7 @@ def seen(verbs: Verbs) -> object:
 
 def main(kind: str, volfile: str, log: str, *bricks: str) -> None:
     os.umask(0)
-    client = importlib.import_module(f"tests.interop.client_{kind}")
+    client = importlib.import_module(f"tests.support.gluster.client_{kind}")
     with client.connected(Path(volfile), Path(log), bricks) as verbs:
         serve(verbs)
 

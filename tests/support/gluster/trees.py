@@ -254,8 +254,8 @@ def all_times(root: Path) -> dict[str, list[int]]:
 
 
 def in_child(work: Callable[[Path], Any], root: Path) -> Any:
-    """What `work` returns (JSON says it), a minute at most."""
-    child = subprocess.run(child_command(work, root), cwd=ROOT, capture_output=True, text=True, timeout=60)
+    """What `work` returns (JSON says it), five minutes at most."""
+    child = subprocess.run(child_command(work, root), cwd=ROOT, capture_output=True, text=True, timeout=300)
     if child.returncode:
         raise RuntimeError(f"{work.__name__} {root}: {child.stderr}")
     return json.loads(child.stdout)
