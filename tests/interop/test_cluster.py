@@ -403,10 +403,11 @@ def test_errors_name_the_next_step(cluster: Cluster, photos: Volume, capsys: pyt
         photos.set(server_allow_insecure="on")
 
 
-def test_a_mirror_of_a_volume_and_a_local_directory_has_no_false_conflicts(photos: Volume, tmp_path: Path) -> None:
+def test_a_mirror_of_a_volume_and_a_local_directory_has_no_false_conflicts(cluster: Cluster, tmp_path: Path) -> None:
     """glusterd lets the bricks compare by SHA-256, and a local disk does by MD5."""
-    mirrored_with_a_directory(photos, tmp_path)
-    with volgraph.open_sync(photos.url) as vol:
+    volume = cluster.volume("checksums", "replica", "3", bricks=3)
+    mirrored_with_a_directory(volume, tmp_path)
+    with volgraph.open_sync(volume.url) as vol:
         vol.mkdir("/from before")
         vol.write_bytes("/from before/file", b"old" * 100_000)
     assert main(["heal", "--accept", "local", f"{tmp_path}/both.vol"]) == 0
