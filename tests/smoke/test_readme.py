@@ -14,7 +14,9 @@ from volgraph.command import main
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("[be]*/README.md")])
 
 
-def test_the_examples_run_exactly_as_printed(tmp_path: Path) -> None:
+def test_the_examples_run_exactly_as_printed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # the other plugins take a second to load
+    monkeypatch.setenv("PYTEST_PLUGINS", "volgraph.testing.plugin")
     output = ""
     for kind, text in code_blocks("README.md"):
         if name := re.match(r"# (\S+\.\w+)\n", text):

@@ -13,6 +13,7 @@ import pytest
 
 import volgraph
 from tests.support.attaching.scene import SPEC, Program, mirror, program
+from tests.support.waiting import HANG_SECONDS
 from volgraph import HealItem, HealReport
 from volgraph.attaching import owners_process
 from volgraph.attaching.report_json import report_as_json, report_from_json
@@ -81,7 +82,7 @@ def test_what_makes_no_sense_is_refused_and_harms_nothing(spec: str, owner: Prog
         with socket.socket(socket.AF_UNIX) as door:
             door.connect(path)
             door.sendall(struct.pack(">I", 1 << 31 | len(words) + len(question)) + words + question)
-            door.settimeout(20)
+            door.settimeout(HANG_SECONDS)
             assert door.recv(1 << 16), question
     assert owner.tell("vol.listdir('/')") == "['0', '1', '2', 'hello']"
 

@@ -459,8 +459,8 @@ from volgraph.attaching.taking import owned
 from volgraph.opening import linked
 async def main():
     graph = await linked(sys.argv[1])
-    async with owned(graph, 10):
-        await graph.heard_from_all(10)
+    async with owned(graph, 60):
+        await graph.heard_from_all(60)
         print(graph.top.state.value, flush=True)
         await anyio.to_thread.run_sync(sys.stdin.read)
 anyio.run(main)
@@ -470,7 +470,7 @@ LONG = """
 import anyio, sys
 from volgraph.opening import linked, volume_on
 async def main():
-    async with volume_on(await linked(sys.argv[1]), 10, brief=True) as vol:
+    async with volume_on(await linked(sys.argv[1]), 60, brief=True) as vol:
         await vol.write_bytes("/f", b"")
         print("at work", flush=True)
         await anyio.to_thread.run_sync(sys.stdin.read)

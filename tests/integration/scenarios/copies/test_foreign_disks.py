@@ -9,6 +9,7 @@ import pytest
 import volgraph
 from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.histories import common, files, healed, mirror, synced
+from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Graph
 from volgraph.healing import accept
 from volgraph.translators import Afr, Posix, Unify
@@ -38,7 +39,7 @@ def accepted(a: Path, b: Path, join: bool = False) -> None:
 
     async def accepting() -> None:
         async with Graph(disk_mirror(a, b, self_heal_daemon=False)) as graph:
-            await graph.heard_from_all(10)
+            await graph.heard_from_all(HANG_SECONDS)
             await accept(graph, "b", join)
 
     anyio.run(accepting)

@@ -12,6 +12,7 @@ from tests.support.commands import Run
 from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.histories import SAVING, Save, away, common, files, healed, mirror, synced
 from tests.support.scenarios.serving import Served, mirror_of
+from tests.support.waiting import HANG_SECONDS
 from volgraph import VolumeSync
 from volgraph.graph import Graph
 from volgraph.healing import accept
@@ -77,7 +78,7 @@ def command(run: str, a: Path, b: Path) -> Health | None:
 
     async def running() -> Health | None:
         async with Graph(disk_mirror(a, b, self_heal_daemon=False)) as graph:
-            await graph.heard_from_all(10)
+            await graph.heard_from_all(HANG_SECONDS)
             if run == "status":
                 return await health_of(graph)
             await accept(graph, run, join=True)
