@@ -78,7 +78,7 @@ def test_the_pins_are_exact_versions_and_nothing_else() -> None:
     ("extra", "package", "first_working"),
     [
         ("fsspec", "fsspec", (2026, 6)),  # earlier ones walk a volume that is down as if it were empty
-        ("programs", "universal-pathlib", (0, 3, 2)),  # earlier ones fail at the first write
+        ("programs", "universal-pathlib", (0, 3, 3)),  # earlier ones fail or misplace a write
     ],
 )
 def test_releases_that_are_known_not_to_work_are_excluded(extra: str, package: str, first_working: tuple) -> None:
