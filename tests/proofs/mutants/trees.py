@@ -1,4 +1,8 @@
-"""Planted bugs in tiered trees and in the use of stamps. Each is hunted by the regression test of its rule."""
+"""Planted bugs in tiered trees and in the use of stamps.
+
+Each is hunted by the regression scenario of its rule. The no-bug controls are the unit tests that run the same
+scenarios with the same arguments.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +13,7 @@ from typing import Any
 from unittest import mock
 
 from tests.proofs.mutants.hunts import Hunt, Mutant
-from tests.unit.translators.cluster.afr import test_afr_stamps as stamps
-from tests.unit.translators.cluster.afr import test_afr_tiered_faults as faults
-from tests.unit.translators.cluster.afr import test_afr_trees as trees
+from tests.support.simulation import tiered_scenarios as scenarios
 from volgraph.graph import Fd, Outcome, Translator
 from volgraph.translators.cluster.afr import afr, on_record, verdict
 from volgraph.translators.cluster.afr.assembly import Assembly
@@ -77,92 +79,92 @@ TREES = (
         "L65",
         "an fd is released before the unlock that goes through it",
         replacing(Assembly, "_release_after", release_immediately),
-        by_test("I22", trees.test_a_release_does_not_overtake_an_unlock_on_an_older_server),
+        by_test("I22", scenarios.a_release_does_not_overtake_an_unlock_on_an_older_server),
     ),
     Mutant(
         "L66",
         "an inner mirror replaces the caller's expectation with its own",
         replacing(names, "expected_by", lambda _: None),
-        by_test("I06", trees.test_a_subtree_that_missed_a_replacement_does_not_move_the_old_file),
+        by_test("I06", scenarios.a_subtree_that_missed_a_replacement_does_not_move_the_old_file),
     ),
     Mutant(
         "L67",
         "a write that a server executed late is taken for an out-of-band edit",
         replacing(on_record, "stamp_rules_out_edit", stamp_never_counts),
-        by_test("I06", stamps.test_a_server_that_was_slow_once_brings_nothing_back, 1, stamps.remove),
+        by_test("I06", scenarios.a_server_that_was_slow_once_brings_nothing_back, 1, scenarios.remove),
     ),
     Mutant(
         "L68",
         "a stamp that reports drift counts as proof, too",
         replacing(on_record, "stamp_rules_out_edit", any_stamp_counts),
-        by_test("I06", stamps.test_an_edit_on_an_offline_replica_survives_the_removal),
+        by_test("I06", scenarios.an_edit_on_an_offline_replica_survives_the_removal),
     ),
     Mutant(
         "L69",
         "the journal of a rolled-back brick overwrites a later stamped write",
         replacing(on_record, "stamp_rules_out_edit", stamp_counts_after_a_rollback),
-        by_test("I06", stamps.test_a_stamped_write_that_is_newer_than_its_accuser_is_kept),
+        by_test("I06", scenarios.a_stamped_write_that_is_newer_than_its_accuser_is_kept),
     ),
     Mutant(
         "L70",
         "an inner mirror returns the drift of one replica",
         replacing(afr, "with_agreed_drift", lambda xdata, _: xdata),
-        by_test("I06", stamps.test_an_inner_mirror_vouches_only_if_all_its_replicas_do, "n01"),
+        by_test("I06", scenarios.an_inner_mirror_vouches_only_if_all_its_replicas_do, "n01"),
     ),
     Mutant(
         "L71",
         "a replica that misses a dirty flag from above is not blamed",
         replacing(counters, "_change_flags", first_success_counts),
-        by_test("I06", trees.test_a_replica_that_misses_a_change_of_a_flag_is_healed, 1),
+        by_test("I06", scenarios.a_replica_that_misses_a_change_of_a_flag_is_healed, 1),
     ),
     Mutant(
         "L72",
         "a lookup returns the dirty flag of one replica",
         replacing(lookup, "highest", lambda _: {}),
-        by_test("I07", trees.test_a_surplus_flag_on_one_replica_is_shown_and_can_be_removed, 0),
+        by_test("I07", scenarios.a_surplus_flag_on_one_replica_is_shown_and_can_be_removed, 0),
     ),
     Mutant(
         "L73",
         "a served mirror shows an empty heal index",
         replacing(JoinedIndices, "open", open_empty_index),
-        by_test("I07", trees.test_a_heal_finds_missed_writes_through_the_index_of_a_served_mirror),
+        by_test("I07", scenarios.a_heal_finds_missed_writes_through_the_index_of_a_served_mirror),
     ),
     Mutant(
         "L74",
         "a mirror heals from an inner mirror that has an unknown outcome",
         replacing(afr, "lookup_settled", lookup.lookup),
-        by_test("I06", trees.test_an_inner_mirror_settles_an_unknown_outcome_before_the_mirror_above_heals, "n00"),
+        by_test("I06", scenarios.an_inner_mirror_settles_an_unknown_outcome_before_the_mirror_above_heals, "n00"),
     ),
     Mutant(
         "L75",
         "a served mirror forgets its power loss before the mirror above has healed it",
         replacing(Suspects, "report_to_mirror_above", do_nothing),
-        by_test("I06", trees.test_what_a_served_mirror_lost_with_its_power_is_healed_from_above, ["n0"]),
+        by_test("I06", scenarios.what_a_served_mirror_lost_with_its_power_is_healed_from_above, ["n0"]),
     ),
     Mutant(
         "L76",
         "suspect subtrees are compared before their own replicas are equal",
         replacing(power_loss, "UNRECONCILED", None),
-        by_test("I06", trees.test_served_mirrors_that_all_lost_power_are_compared_only_after_each_has_healed_itself),
+        by_test("I06", scenarios.served_mirrors_that_all_lost_power_are_compared_only_after_each_has_healed_itself),
     ),
     Mutant(
         "L77",
         "a split-brain below loses the generation numbers of the mirror above",
         replacing(contents, "keep_keys_from_above", do_nothing),
-        by_test("I07", trees.test_a_pair_whose_replicas_were_each_used_alone_does_not_look_restored, True, 0),
+        by_test("I07", scenarios.a_pair_whose_replicas_were_each_used_alone_does_not_look_restored, True, 0),
     ),
     Mutant(
         "L78",
         "a write that bypasses the mirror above is stamped",
         replacing(transaction, "BYPASS_KEY", "volgraph.ignored"),
         by_test(
-            "I06", stamps.test_a_write_to_an_inner_mirror_that_bypasses_the_outer_one_is_an_edit, "its server", False
+            "I06", scenarios.a_write_to_an_inner_mirror_that_bypasses_the_outer_one_is_an_edit, "its server", False
         ),
     ),
     Mutant(
         "L79",
         "an inner mirror that gives up its only current replica stays trusted",
         replacing(accepting, "report_possible_loss", lambda *_, on: do_nothing()),
-        by_test("I06", faults.test_changes_that_only_a_lost_leaf_had_are_restored_from_another_site, "auto", "accept"),
+        by_test("I06", scenarios.changes_that_only_a_lost_leaf_had_are_restored_from_another_site, "auto", "accept"),
     ),
 )

@@ -5,11 +5,10 @@ import errno
 import anyio
 import pytest
 
-import volgraph
-from tests.support.cluster.served_tree import PORT, contents_of_bricks, empty_tree, put, served_tree
+from tests.support.cluster.served_tree import empty_tree, put, served_tree
+from tests.support.simulation import tiered_scenarios as scenarios
 from volgraph.graph import ROOT_LOC, Call, EntryLockCommand, LockType
-from volgraph.testing import run, simulated
-from volgraph.translators import Afr, Memory, Server
+from volgraph.testing import run
 
 
 @pytest.mark.parametrize("leaf", ["n00", "n01"])
@@ -87,54 +86,4 @@ def test_a_write_to_an_unlinked_file_does_not_restore_it_from_a_stale_replica(de
 
 @pytest.mark.parametrize(("quorum", "decision"), [("auto", "accept"), ("none", "accept"), ("none", "forget")])
 def test_changes_that_only_a_lost_leaf_had_are_restored_from_another_site(quorum, decision):
-    """Leaf n01 misses an overwrite and a removal. Then n00 is lost, and with it the journal of both."""
-
-    def leaf_server(tree):
-        tree.nodes["n00"] = Memory("n00")
-        server = Server("server", [tree.nodes["n00"]], listen_port=PORT, auth={"n00": "*"})
-        return volgraph.Graph(server, simulated(1, "n00", tree.network))
-
-    def pair(tree):
-        return Afr("n0", [tree.client("n00"), tree.client("n01")], quorum_type=quorum)
-
-    async def main():
-        async with anyio.create_task_group() as tasks, empty_tree() as tree:
-
-            async def serve_leaf(until):
-                async with leaf_server(tree):
-                    await until.wait()
-
-            lost, finished = anyio.Event(), anyio.Event()
-            tasks.start_soon(serve_leaf, lost)
-            await tree.serve(Memory("n01"))
-            sites = [await tree.serve(pair(tree)), await tree.serve(Memory("n1")), await tree.serve(Memory("n2"))]
-            await tree.open(Afr("n", sites, self_heal_daemon=False))
-            await put(tree.vol, "/f", data=b"old")
-            await put(tree.vol, "/removed")
-            await anyio.sleep(5)
-            async with tree.offline("n01"):
-                await put(tree.vol, "/f", data=b"new")
-                await tree.vol.unlink("/removed")
-                await anyio.sleep(5)
-                lost.set()
-                await anyio.sleep(5)
-            if decision == "accept":
-                tasks.start_soon(serve_leaf, finished)
-            async with volgraph.Graph(command := pair(tree), simulated(2, "operator", tree.network)):
-                await anyio.sleep(30)
-                await (command.accept if decision == "accept" else command.take_out)("to-n00")
-                await command.heal(full=True)
-            await anyio.sleep(60)
-
-            assert tree.nodes["n"].suspects.children == {0}
-            assert await tree.vol.listdir("/") == ["f"]
-            assert await tree.vol.read_bytes("/f") == b"new"
-            await tree.vol.heal(verify=True)
-            for brick in ("n01", "n1", "n2"):
-                assert tree.nodes[brick].image().keys() == {"/", "/f"}
-            assert set(contents_of_bricks(tree, "/f").values()) == {b"new"}
-            if decision == "accept":  # else the inner server has yet to be restarted without the leaf
-                assert not tree.nodes["n"].suspects.children
-            finished.set()
-
-    run(main, seed=1)
+    scenarios.changes_that_only_a_lost_leaf_had_are_restored_from_another_site(quorum, decision)
