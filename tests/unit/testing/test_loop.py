@@ -6,36 +6,18 @@ import random
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import anyio
 import pytest
 import trio
 
+from tests.support.simulation.racing import racing
 from volgraph.graph import ReplyFuture
 from volgraph.testing.time.loop import BACKENDS, SimLoop, call_later, run
-from volgraph.testing.time.transcript import SimDeadlock, SimLivelock, note
+from volgraph.testing.time.transcript import SimDeadlock, SimLivelock
 
 both_backends = pytest.mark.parametrize("backend", BACKENDS)
-
-
-def racing(order: list[int]) -> Callable[[], Coroutine[Any, Any, None]]:
-    """Ten tasks that are ready at the same times, over and over."""
-
-    async def one(number: int) -> None:
-        for _ in range(5):
-            await anyio.sleep(1)
-            order.append(number)
-            note(f"{number} ran")
-
-    async def main() -> None:
-        async with anyio.create_task_group() as group:
-            for number in range(10):
-                group.start_soon(one, number)
-
-    return main
 
 
 @both_backends
@@ -193,7 +175,7 @@ def test_a_task_may_overtake_any_other_that_is_ready() -> None:
 
 
 REPLAY = """
-from tests.properties.simulation.test_loop import racing
+from tests.support.simulation.racing import racing
 from volgraph.testing import run
 print(run(racing([]), 11, "asyncio").trace, run(racing([]), 11, "trio").trace)
 """
