@@ -1,6 +1,6 @@
 """Kills a process at work on a brick with SIGKILL, and judges the brick as after any crash.
 
-    report = kill_rounds("xattr", scratch, seed=1, seconds=10)
+    report = kill_rounds("xattr", scratch, seed=1, kills=20)
     assert not report.violations
 
 A program is started once, and forks a worker for each round. The worker plays fops that follow from a seed alone, and
@@ -27,6 +27,7 @@ from tests.proofs.power_loss.judge import Expected
 from tests.proofs.power_loss.session import MINUS_ONE, Session, Step, opened
 from tests.proofs.power_loss.states import Report, Violation, faults
 from tests.proofs.power_loss.view import view
+from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import ROOT_GFID
 from volgraph.graph.disk import Disk
 
@@ -102,12 +103,12 @@ def _work(mode: str, seed: int, directory: str, file: str) -> None:
         signal.pause()
 
 
-def kill_rounds(mode: str, scratch: str, seed: int, seconds: float) -> Report:
-    """Kill workers until the time is up."""
+def kill_rounds(mode: str, scratch: str, seed: int, kills: int) -> Report:
+    """Kill workers until `kills` of them have been interrupted at work, or a violation is found."""
     report, started = Report(), time.perf_counter()
     rng = random.Random(seed)
     with _program() as program:
-        while time.perf_counter() - started < seconds and not report.violations:
+        while report.distinct < kills and not report.violations:
             directory = tempfile.mkdtemp(dir=scratch)
             try:
                 _round(program, mode, rng.randrange(1 << 30), rng.random() * DELAY_MAX, Path(directory), report)
@@ -136,7 +137,7 @@ def _round(program: subprocess.Popen[str], mode: str, seed: int, delay: float, f
     (folder / "brick").mkdir()
     program.stdin.write(f"{mode} {seed} {folder}/brick {at}\n")
     pid = int(program.stdout.readline())
-    deadline = time.perf_counter() + 10
+    deadline = time.perf_counter() + HANG_SECONDS
     while not any(at.read_bytes()) and time.perf_counter() < deadline:
         time.sleep(0.0005)
     time.sleep(delay)
@@ -144,6 +145,7 @@ def _round(program: subprocess.Popen[str], mode: str, seed: int, delay: float, f
     program.stdin.write("\n")
     program.stdout.readline()
     number = int.from_bytes(at.read_bytes(), "big")
+    assert number, "the worker did not start"
     expected = _expected(mode, seed, number, folder / "reference")
     report.workloads += 1
     report.states += 1

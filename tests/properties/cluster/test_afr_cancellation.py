@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import random
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -11,7 +13,9 @@ from typing import Any
 import anyio
 import pytest
 
+from tests.support.cases import soak
 from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, locks_left, mirror
+from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Graph, Loc, NewAttributes, ReplyFuture, Translator
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
@@ -64,7 +68,7 @@ async def test_a_bug_of_a_child_that_is_met_when_nobody_waits_surfaces_from_the_
             await bench.top.writev(bench.call, fd, b"text", 0)
             bug_in(bench.switches[1], "fxattrop")
             afr_of(bench).transactions.close_soon(fd.gfid)
-            with anyio.fail_after(5):
+            with anyio.fail_after(HANG_SECONDS):
                 await anyio.sleep_forever()
 
     assert caught.group_contains(ZeroDivisionError, match="the bug")
@@ -96,7 +100,7 @@ async def test_a_bug_of_a_child_that_is_met_after_the_caller_was_cancelled_surfa
                 group.cancel_scope.cancel()
             bug: Any = ZeroDivisionError("the bug")
             gate.fail(0, bug)
-            with anyio.fail_after(5):
+            with anyio.fail_after(HANG_SECONDS):
                 await anyio.sleep_forever()
 
     assert caught.group_contains(ZeroDivisionError, match="the bug")
@@ -209,17 +213,18 @@ async def miss(bench: Bench) -> None:
     bench.switches[1].turn(True)
 
 
-async def cancelled_after(turns: int, work: Awaitable[object]) -> bool:
-    """Cancel a task natively after some turns of the loop. Did it end by itself before?"""
-    task = asyncio.ensure_future(work)
-    for _ in range(turns):
+async def cancel_after(turns: int, work: Awaitable[object]) -> int:
+    """Cancel a task natively after `turns` turns of the loop, unless it ends before. Return the turns that it ran."""
+    task, ran = asyncio.ensure_future(work), 0
+    while ran < turns and not task.done():
         await asyncio.sleep(0)
+        ran += 1
     ended = task.done()
     task.cancel()
     await asyncio.wait([task])
     if ended:
         await task
-    return ended
+    return ran
 
 
 TURNS_TO_END = 300
@@ -228,27 +233,32 @@ TURNS_TO_END = 300
 Work = Callable[[Bench], Awaitable[object]]
 
 
-async def check_at_every(stack: Any, work: Work, missing: bool, step: int) -> None:
-    ended, turns = False, 0
-    while not ended:
-        async with stack() as bench:
-            await prepare(bench)
-            if missing:
-                await miss(bench)
-            for switch in bench.switches:
-                slowly(switch)
-            ended = await cancelled_after(turns, work(bench))
-            for _ in range(TURNS_TO_END):
-                await asyncio.sleep(0)
-            for switch in bench.switches:
-                del switch.__dict__["relay"]
+async def check_cancelled(stack: Any, work: Work, missing: bool, turns: int) -> int:
+    async with stack() as bench:
+        await prepare(bench)
+        if missing:
+            await miss(bench)
+        for switch in bench.switches:
+            slowly(switch)
+        ran = await cancel_after(turns, work(bench))
+        for _ in range(TURNS_TO_END):
+            await asyncio.sleep(0)
+        for switch in bench.switches:
+            del switch.__dict__["relay"]
 
-            assert locks_left(bench) == 0, turns
-            assert bench.images_equal() or any(bench.marks()), turns
-            await heal(bench)
-            assert bench.images_equal(), turns
-            assert not any(bench.marks()), turns
-        turns += step
+        assert locks_left(bench) == 0, turns
+        assert bench.images_equal() or any(bench.marks()), turns
+        await heal(bench)
+        assert bench.images_equal(), turns
+        assert not any(bench.marks()), turns
+    return ran
+
+
+async def check_at_every(stack: Any, work: Work, missing: bool, drawn: int | None) -> None:
+    """Cancel `work` in each turn of the loop, or in `drawn` turns that are chosen with a fixed seed."""
+    every = range(await check_cancelled(stack, work, missing, sys.maxsize))
+    for turns in every if drawn is None else random.Random(1).sample(every, drawn):
+        await check_cancelled(stack, work, missing, turns)
 
 
 CHANGES: dict[str, Work] = {
@@ -262,16 +272,19 @@ CHANGES: dict[str, Work] = {
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize("change", CHANGES)
-@pytest.mark.parametrize("stack", [plain, nested], ids=["plain", "nested"])
+@pytest.mark.parametrize(
+    ("stack", "drawn"), [(plain, None), (nested, 10), soak(nested, None)], ids=["plain", "nested, drawn", "nested"]
+)
 async def test_a_change_cancelled_at_any_await_leaves_no_lock_and_nothing_unmarked(
-    stack: Any, change: str, anyio_backend: str
+    stack: Any, change: str, drawn: int | None, anyio_backend: str
 ) -> None:
-    await check_at_every(stack, CHANGES[change], False, 1 if stack is plain else 7)
+    await check_at_every(stack, CHANGES[change], False, drawn)
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.parametrize("drawn", [20, soak(None)])
 @pytest.mark.parametrize("stack", [plain, nested], ids=["plain", "nested"])
 async def test_a_heal_cancelled_at_any_await_leaves_no_lock_and_is_done_by_the_next(
-    stack: Any, anyio_backend: str
+    stack: Any, drawn: int | None, anyio_backend: str
 ) -> None:
-    await check_at_every(stack, heal, True, 7 if stack is plain else 31)
+    await check_at_every(stack, heal, True, drawn)

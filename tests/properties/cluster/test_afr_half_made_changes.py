@@ -13,6 +13,7 @@ from pathlib import Path
 import anyio
 import pytest
 
+from tests.support.cases import soak, soak_except
 from tests.support.cluster.interrupted_changes import do, fill, take_away, tree, two_clients
 from volgraph import testing
 from volgraph.graph import ReplyFuture
@@ -125,14 +126,32 @@ def cases(change, servers, sample):
     return every if sample is None else random.Random(change + servers).sample(every, sample)
 
 
-samples = pytest.mark.parametrize("sample", [5, pytest.param(None, marks=pytest.mark.soak)])
+samples = pytest.mark.parametrize("sample", [5, soak(None)])
+"""CI draws five combinations of reached servers and next use, with a fixed seed. Soak tries all."""
+LOCKING = [("ab", "auto auto"), ("ab", "auto off"), ("ab", "off off"), ("abc", "off auto")]
+"""The servers, and the eager entry locks of the two clients."""
 
 
 @samples
 @pytest.mark.parametrize(
-    ("servers", "eager"), [("ab", "auto auto"), ("ab", "auto off"), ("ab", "off off"), ("abc", "off auto")]
+    ("name", "servers", "eager"),
+    soak_except(
+        [(name, *locking) for name, locking in product(CHANGES, LOCKING)],
+        ci=[
+            ("a file is renamed", "ab", "auto auto"),
+            ("a file replaces another", "abc", "off auto"),
+            ("a folder is renamed", "ab", "off off"),
+            ("a folder replaces another", "ab", "auto off"),
+            ("a file is moved", "ab", "off off"),
+            ("a file is moved onto another", "ab", "auto auto"),
+            ("a folder is moved", "ab", "auto auto"),
+            ("a file is linked", "ab", "auto off"),
+            ("a file is removed", "ab", "auto auto"),
+            ("a folder is removed", "abc", "off auto"),
+            ("a folder is made", "ab", "off off"),
+        ],
+    ),
 )
-@pytest.mark.parametrize("name", CHANGES)
 def test_the_change_was_made_or_was_not(tmp_path, name, servers, eager, sample):
     paths, change = CHANGES[name]
     for reached, step in cases(change, servers, sample):
@@ -144,8 +163,20 @@ def test_the_change_was_made_or_was_not(tmp_path, name, servers, eager, sample):
 
 
 @samples
-@pytest.mark.parametrize(("servers", "away"), [("ab", "a"), ("ab", "b"), ("abc", "a")])
-@pytest.mark.parametrize("name", CHANGES)
+@pytest.mark.parametrize(
+    ("name", "servers", "away"),
+    soak_except(
+        [(name, *outage) for name, outage in product(CHANGES, [("ab", "a"), ("ab", "b"), ("abc", "a")])],
+        ci=[
+            ("a file is renamed", "ab", "a"),
+            ("a file is moved onto another", "abc", "a"),
+            ("a folder is moved", "ab", "b"),
+            ("a file is linked", "ab", "b"),
+            ("a file is removed", "ab", "a"),
+            ("a folder is made", "ab", "b"),
+        ],
+    ),
+)
 def test_a_server_that_comes_back_undoes_no_later_change_of_names(tmp_path, name, servers, away, sample):
     """It may bring an object that the others have removed, as nothing proves that it is the same."""
     paths, change = CHANGES[name]
@@ -162,8 +193,25 @@ def test_a_server_that_comes_back_undoes_no_later_change_of_names(tmp_path, name
 
 
 @pytest.mark.parametrize("goes_first", [False, True])
-@pytest.mark.parametrize(("servers", "away"), [("ab", "a"), ("ab", "b"), ("abc", "a"), ("abc", "c")])
-@pytest.mark.parametrize("name", [name for name in CHANGES if "rename" in CHANGES[name][1]])
+@pytest.mark.parametrize(
+    ("name", "servers", "away"),
+    soak_except(
+        [
+            (name, *outage)
+            for name, outage in product(CHANGES, [("ab", "a"), ("ab", "b"), ("abc", "a"), ("abc", "c")])
+            if "rename" in CHANGES[name][1]
+        ],
+        ci=[
+            ("a file is renamed", "ab", "a"),
+            ("a file replaces another", "ab", "b"),
+            ("a folder is renamed", "ab", "b"),
+            ("a folder replaces another", "ab", "a"),
+            ("a file is moved", "abc", "a"),
+            ("a file is moved onto another", "abc", "c"),
+            ("a folder is moved", "ab", "a"),
+        ],
+    ),
+)
 def test_a_file_stays_where_it_was_written_while_a_server_was_away(name, servers, away, goes_first):
     """`goes_first`: the server is away before the change, and the living client knows the directories by then."""
     paths, change = CHANGES[name]

@@ -4,7 +4,7 @@ wherever the heal is killed."""
 import itertools
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,9 +12,11 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.cases import soak
 from tests.support.models.by_hand import link_to_moved, tree
 from tests.support.models.killed_client import Life, Mortal
 from volgraph import HealReport
+from volgraph.graph import FOPS
 from volgraph.translators import Afr, Posix
 
 Tree = dict[str, object]
@@ -33,12 +35,14 @@ KINDS: dict[str, Callable[[Path], None]] = {
 }
 
 
-def heal(bricks: list[Path], fops: int | None = None, **options: object) -> HealReport | None:
+def heal(
+    bricks: list[Path], fops: int | None = None, counted: Container[str] = FOPS, **options: object
+) -> HealReport | None:
     """Heal the copies. None: the healer was killed after so many fops."""
     reports: list[HealReport] = []
 
     async def main() -> None:
-        life = Life()
+        life = Life(counted=counted)
         copies = [
             Mortal(brick.name, (Posix(f"{brick.name}-disk", directory=str(brick)),), life=life) for brick in bricks
         ]
@@ -81,7 +85,7 @@ def test_nothing_stays_hidden_if_another_type_takes_the_place(old: str, new: str
     assert {"d/x", "y"} <= tree(bricks[0]).keys()
 
 
-def moved_and_killed(bricks: list[Path], fops: int) -> bool:
+def moved_and_killed(bricks: list[Path], fops: int, counted: Container[str] = FOPS) -> bool:
     """A folder is moved on one copy, and a symlink is left there. The heal is killed. False: it came to its end."""
     for brick in bricks:
         shutil.rmtree(brick)
@@ -90,23 +94,28 @@ def moved_and_killed(bricks: list[Path], fops: int) -> bool:
     folder(bricks[0] / "d" / "x")
     heal(bricks, full=True)
     link_to_moved(bricks[1], "d/x", "y")
-    return heal(bricks, fops, full=True) is None
+    return heal(bricks, fops, counted, full=True) is None
 
 
-def test_the_heal_after_a_killed_one_finds_what_is_hidden(bricks: list[Path]) -> None:
-    fops, was_hidden = 20, 0
-    while moved_and_killed(bricks, fops):
+ENTRY_FOPS = {"create", "link", "mkdir", "mknod", "rename", "rmdir", "symlink", "unlink"}
+CHANGING_FOPS = {*ENTRY_FOPS, "fxattrop", "removexattr", "setattr", "setxattr", "writev", "xattrop"}
+
+
+@pytest.mark.parametrize("counted", [CHANGING_FOPS, soak(FOPS)], ids=["after each change", "after each fop"])
+def test_the_heal_after_a_killed_one_finds_what_is_hidden(counted: Container[str], bricks: list[Path]) -> None:
+    fops, was_hidden = 1, 0
+    while moved_and_killed(bricks, fops, counted):
         was_hidden += bool(hidden(bricks))
         heal(bricks)
         assert not hidden(bricks), fops
-        fops += 9
+        fops += 1
     assert was_hidden
 
 
 def test_what_only_a_killed_heal_has_left_gets_its_name_back(bricks: list[Path]) -> None:
-    fops = 20
-    while moved_and_killed(bricks, fops) and not hidden(bricks):
-        fops += 9
+    fops = 1
+    while moved_and_killed(bricks, fops, ENTRY_FOPS) and not hidden(bricks):
+        fops += 1
     assert hidden(bricks)
     shutil.rmtree(bricks[1] / "y")
     heal(bricks)

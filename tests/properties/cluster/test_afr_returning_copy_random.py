@@ -16,6 +16,7 @@ import anyio
 import attrs
 import pytest
 
+from tests.support.cases import soak
 from tests.support.cluster.bench import Switch
 from tests.support.cluster.by_path import Paths
 from volgraph.graph import Fd, Graph, Loc, NewAttributes
@@ -217,13 +218,9 @@ def test_the_same_at_random() -> None:
         run(lambda seed=seed: play(steps_of(seed, 100), 3, in_turn=True), seed)  # type: ignore[misc]
 
 
-def test_the_mirror_shows_what_a_single_brick_shows() -> None:
-    for seed in range(30):
-        run(lambda seed=seed: play(steps_of(seed)), seed)  # type: ignore[misc]
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("copies", [2, 3])
-def test_the_same_for_many_seeds(copies: int) -> None:
-    for seed in range(30, 1500):
-        run(lambda seed=seed: play(steps_of(seed, 120), copies), seed)  # type: ignore[misc]
+@pytest.mark.parametrize(
+    ("copies", "seeds", "count"), [(2, range(30), 60), soak(2, range(30, 1500), 120), soak(3, range(30, 1500), 120)]
+)
+def test_the_mirror_shows_what_a_single_brick_shows(copies: int, seeds: range, count: int) -> None:
+    for seed in seeds:
+        run(lambda seed=seed: play(steps_of(seed, count), copies), seed)  # type: ignore[misc]

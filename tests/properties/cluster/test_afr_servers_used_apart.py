@@ -3,8 +3,8 @@
 import anyio
 import pytest
 
+from tests.support.cases import soak
 from tests.support.cluster.interrupted_changes import do, fill, take_away, tree, two_clients
-from tests.turns import by_turns
 from volgraph import testing
 
 
@@ -67,8 +67,10 @@ IN_THE_OLD_FOLDER = {
 }
 
 
-@pytest.mark.parametrize("first", ["the folder", "its parent"])
-@pytest.mark.parametrize(("change", "order"), by_turns(IN_THE_OLD_FOLDER, ["ab", "ba"]))
+@pytest.mark.parametrize("change", IN_THE_OLD_FOLDER)
+@pytest.mark.parametrize(
+    ("order", "first"), [("ab", "the folder"), ("ba", "its parent"), soak("ba", "the folder"), soak("ab", "its parent")]
+)
 def test_nor_does_a_change_of_names_in_it(change, order, first):
     """Whichever of the two directories is healed first."""
     heals = ["/old/folder", "/old"] if first == "the folder" else ["/"]

@@ -4,11 +4,13 @@ order. And whatever one child refuses or one client leaves in the middle, a chan
 import pickle
 import re
 from collections.abc import Awaitable, Callable
+from itertools import product
 from pathlib import Path
 from random import Random
 
 import pytest
 
+from tests.support.cases import soak_except
 from tests.support.cluster.by_path import Paths
 from tests.support.cluster.distribute_bench import Bench, breaches, distributed, step
 from tests.support.cluster.unify_bench import Plan, error_of
@@ -74,11 +76,32 @@ def harmful(found: list[str]) -> list[str]:
 FATES = ["refuse", "lose", "die"]
 
 
-@pytest.mark.parametrize("fate", FATES)
-@pytest.mark.parametrize("what", CHANGES)
+IN_CI = {
+    "refuse": [
+        "create",
+        "unlink behind a link",
+        "rmdir",
+        "rename to another",
+        "rename of a directory",
+        "chmod of a directory",
+    ],
+    "lose": ["mkdir", "link", "unlink", "rename on one child", "rename back"],
+    "die": [
+        "symlink",
+        "rename over another",
+        "rename behind a link",
+        "rename over a moved one",
+        "rename of a directory over another",
+    ],
+}
+"""CI runs each change with one fate."""
+
+
+@pytest.mark.parametrize(
+    ("what", "fate"), soak_except(product(CHANGES, FATES), ci=[(what, fate) for fate in IN_CI for what in IN_CI[fate]])
+)
 async def test_a_change_that_fails_in_the_middle_has_happened_or_not(what: str, fate: str) -> None:
-    """Every third fop fails, each fate beginning with another one: all of them take too long."""
-    at, problems = FATES.index(fate), []
+    at, problems = 0, []
     disks = [MemoryStore() for _ in range(3)]
     async with distributed(disks=disks) as bench:
         names = await filled(bench)
@@ -100,7 +123,7 @@ async def test_a_change_that_fails_in_the_middle_has_happened_or_not(what: str, 
             expected = new
             break
         problems.append((at, plan.seen[at], error, new, harmful(breaches(disks))))
-        at += len(FATES)
+        at += 1
     for at, fop, error, new, wrong in problems:
         assert is_between(old, new, expected), (at, fop, error)
         assert error is not None or new == expected, (at, fop)

@@ -12,14 +12,15 @@ from __future__ import annotations
 import errno
 import os
 import pickle
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from itertools import product
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.cases import soak_except
 from tests.support.cluster.unify_bench import Bench, Disks, Plan, breaches, error_of, unified
-from tests.turns import by_turns
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.translators.cluster.unify.intents import Intent, Unsettled, declare
 from volgraph.translators.cluster.unify.transaction import settle
@@ -102,9 +103,16 @@ CHANGES: dict[str, tuple[Step, Step]] = {
     "rename-directory-over-full": (two_directories, lambda bench: bench.rename("e", "d")),
 }
 SETTLED = ("create", "unlink", "link", "rename", "rename-over-other-child", "rename-directory")
+EACH_KIND = ("create", "mkdir", "unlink", "rmdir", "rename-over-other-child", "rename-directory")
 FATES = ("refuse", "lose", "down", "die")
 PREPARED: dict[str, tuple[bytes, Tree]] = {}
 """By change, the disks and the tree before it. They are made once, as a change is run some hundred times."""
+
+
+def changes(*, exclusive: Iterable[str], shared: Iterable[str], among: Iterable[str] = CHANGES) -> pytest.MarkDecorator:
+    """Parametrize by `change` and `shared`. CI runs the changes named for each kind of disk; soak runs all on both."""
+    in_ci = [*product(exclusive, [False]), *product(shared, [True])]
+    return pytest.mark.parametrize(("change", "shared"), soak_except(product(among, [False, True]), ci=in_ci))
 
 
 async def seen_afterwards(disks: Disks, shared: bool = False) -> Tree:
@@ -138,7 +146,7 @@ async def run(change: str, plan: Plan) -> tuple[Disks, Tree, OSError | None]:
     return disks, before, None
 
 
-@pytest.mark.parametrize(("change", "shared"), by_turns(CHANGES, [False, True]))
+@changes(exclusive=CHANGES, shared=EACH_KIND)
 async def test_a_failure_at_any_fop_leaves_the_tree_before_or_after(change: str, shared: bool) -> None:
     plan = Plan(shared=shared)
     disks, before, error = await run(change, plan)
@@ -157,13 +165,14 @@ async def test_a_failure_at_any_fop_leaves_the_tree_before_or_after(change: str,
                 assert found == after, (fate, at, struck, "a change that was reported done must be there")
 
 
-@pytest.mark.parametrize(("change", "shared"), by_turns(CHANGES, [False, True]))
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize("change", CHANGES)
 async def test_a_change_that_nothing_disturbs_leaves_no_intent(change: str, shared: bool) -> None:
     disks, _, _ = await run(change, Plan(shared=shared))
     assert breaches(disks) == []
 
 
-@pytest.mark.parametrize(("change", "shared"), by_turns(CHANGES, [False, True]))
+@changes(exclusive=EACH_KIND, shared=["link", "rename-directory-over"])
 async def test_a_change_that_failed_can_be_done_again(change: str, shared: bool) -> None:
     plan = Plan(shared=shared)
     disks, _, error = await run(change, plan)
@@ -177,15 +186,14 @@ async def test_a_change_that_failed_can_be_done_again(change: str, shared: bool)
         assert await seen_afterwards(disks) == after, at
 
 
-@pytest.mark.parametrize(("change", "shared"), by_turns(SETTLED, [False, True]))
+@changes(exclusive=["rename-over-other-child"], shared=["link"], among=SETTLED)
 async def test_settling_may_be_cut_short_too(change: str, shared: bool) -> None:
-    """The client dies in the change, and the next one dies in a step of putting it right: in each third one, and after
-    the next death in others."""
+    """The client dies at each fop of the change, and the next client at each fop of the recovery."""
     plan = Plan(shared=shared)
     disks, before, _ = await run(change, plan)
     after, fops = await seen_afterwards(disks), len(plan.seen)
     for at in range(fops):
-        for second in range(at % 3, 120, 3):
+        for second in range(120):
             disks, _, _ = await run(change, Plan(at, "die", shared=shared))
             cut = Plan(second, "die", shared=shared)
             async with unified(disks=disks, plan=cut) as bench:
@@ -197,7 +205,7 @@ async def test_settling_may_be_cut_short_too(change: str, shared: bool) -> None:
             pytest.fail("settling takes more steps than this test cuts")
 
 
-@pytest.mark.parametrize(("change", "shared"), by_turns(CHANGES, [False, True]))
+@changes(exclusive=["link", "rename-directory-over"], shared=EACH_KIND)
 async def test_the_same_client_goes_on_when_the_node_that_went_down_is_back(change: str, shared: bool) -> None:
     plan = Plan(shared=shared)
     disks, before, _ = await run(change, plan)

@@ -9,6 +9,7 @@ import anyio
 import attrs
 import pytest
 
+from tests.support.cases import soak
 from tests.support.cluster.unify_bench import Bench, Disks, breaches, clients, unified
 from volgraph.graph import Fd, Loc
 from volgraph.testing.time.loop import run
@@ -129,11 +130,6 @@ async def play(seed: int) -> int:
     return moved
 
 
-def test_files_move_under_a_program_that_changes_them_and_their_names() -> None:
-    assert sum(run(lambda seed=seed: play(seed), seed).value for seed in range(5)) > 30  # type: ignore[misc]
-
-
-@pytest.mark.soak
-def test_the_same_for_many_seeds() -> None:
-    for seed in range(5, 1000):
-        run(lambda seed=seed: play(seed), seed)  # type: ignore[misc]
+@pytest.mark.parametrize("seeds", [5, soak(1000)])
+def test_files_move_under_a_program_that_changes_them_and_their_names(seeds: int) -> None:
+    assert sum(run(lambda seed=seed: play(seed), seed).value for seed in range(seeds)) > 30  # type: ignore[misc]

@@ -11,6 +11,7 @@ import anyio
 import pytest
 
 from tests.support.cluster.unify_bench import Bench, Disks, breaches, clients, error_of, unified
+from tests.support.waiting import HANG_SECONDS
 
 pytestmark = pytest.mark.anyio
 
@@ -29,7 +30,7 @@ async def at_once(*attempts: Awaitable[object]) -> list[int | None]:
     async def run(number: int, attempt: Awaitable[object]) -> None:
         results[number] = await error_of(attempt)
 
-    with anyio.fail_after(20):
+    with anyio.fail_after(HANG_SECONDS):
         async with anyio.create_task_group() as group:
             for number, attempt in enumerate(attempts):
                 group.start_soon(run, number, attempt)

@@ -14,6 +14,7 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.cases import soak
 from tests.support.histories.model import Snapshot, snapshot_of
 from tests.support.histories.plans import draw_plan
 from tests.support.histories.runner import KINDS, PING_TIMEOUT, RECONNECT_INTERVAL, Runner
@@ -95,12 +96,12 @@ def serving(tree: Tree, directory: Path) -> Iterator[Processes]:
         yield processes
 
 
-def run_on_processes(tree: Tree, seed: int, rounds: int, directory: Path) -> Counter[str]:
-    """The seed determines the plan, but not the timing. The client's healer is off if it is odd."""
+def run_on_processes(tree: Tree, seed: int, rounds: int, healer: str, directory: Path) -> Counter[str]:
+    """The seed determines the plan, but not the timing. `healer` is the client's `self-heal-daemon`."""
     log: list[str] = []
 
     async def main(processes: Processes) -> Counter[str]:
-        async with volgraph.open(processes.spec(tree, self_heal_daemon="off" if seed % 2 else "on"), wait=60) as volume:
+        async with volgraph.open(processes.spec(tree, self_heal_daemon=healer), wait=60) as volume:
             return await Runner(tree, processes, volume, log).run(draw_plan(seed, tree, rounds))
 
     with serving(tree, directory) as processes:
@@ -108,14 +109,17 @@ def run_on_processes(tree: Tree, seed: int, rounds: int, directory: Path) -> Cou
             return anyio.run(main, processes)
         except Exception as raised:
             error = innermost(raised)
-            error.add_note("\n".join([f"seed {seed}, {tree}; bricks and server logs are in {directory}", *log]))
+            heading = f"seed {seed}, healer {healer}, {tree}; bricks and server logs are in {directory}"
+            error.add_note("\n".join([heading, *log]))
             raise error from error.__cause__
 
 
-@pytest.mark.parametrize(("stack", "seed", "rounds"), [("two", 6, 5), ("three", 6, 5), ("tiered", 3, 3)])
-def test_history_matches_the_model(stack: str, seed: int, rounds: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("stack", "seed", "rounds", "healer"), [("two", 6, 5, "on"), soak("three", 6, 5, "on"), ("tiered", 3, 3, "off")]
+)
+def test_history_matches_the_model(stack: str, seed: int, rounds: int, healer: str, tmp_path: Path) -> None:
     """Each of these plans removes or replaces a file while a frozen server has an append to it queued."""
-    counts = run_on_processes(STACKS[stack], seed, rounds, tmp_path)
+    counts = run_on_processes(STACKS[stack], seed, rounds, healer, tmp_path)
 
     assert counts["kill"]
     assert counts["freeze"]
@@ -124,8 +128,9 @@ def test_history_matches_the_model(stack: str, seed: int, rounds: int, tmp_path:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("stack", ["two", "three", "tiered", "depth-3"])
-@pytest.mark.parametrize("run", range(4))
-def test_long_history_matches_the_model(stack: str, run: int, tmp_path: Path) -> None:
-    counts = run_on_processes(STACKS[stack], 2 * random.randrange(10**6) + run % 2, 40, tmp_path)
+@pytest.mark.parametrize("healer", ["on", "off"])
+@pytest.mark.parametrize("run", range(2))
+def test_long_history_matches_the_model(stack: str, healer: str, run: int, tmp_path: Path) -> None:
+    counts = run_on_processes(STACKS[stack], random.randrange(10**6), 40, healer, tmp_path)
 
     assert counts["failed"] <= counts["operation"] / 4

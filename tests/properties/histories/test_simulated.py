@@ -5,6 +5,7 @@ from collections import Counter
 
 import pytest
 
+from tests.support.cases import soak
 from tests.support.histories.model import Mismatch, Op
 from tests.support.histories.plans import Freeze, Heal, Kill, Restart, draw_plan
 from tests.support.histories.simulated import run_simulated, shrink
@@ -26,8 +27,10 @@ def check(stack: str, seed: int, rounds: int) -> Counter[str]:
     ("stack", "rounds", "seed"),
     [
         *((stack, 4, seed) for stack in ("two", "three") for seed in range(2)),
-        *(("tiered", 2, seed) for seed in range(2)),
-        ("depth-3", 1, 1),
+        ("two", 3, 7),  # the control for the planted bug below
+        ("tiered", 2, 0),
+        ("tiered", 2, 1),
+        soak("depth-3", 1, 1),
         ("depth-4", 1, 0),
     ],
 )

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.models.stacks import STACKS, Bricks, Falling, as_user, on_both
+from tests.support.cases import soak
+from tests.support.models.stacks import STACKS, Bricks, Falling, as_user
 from tests.support.storage.ordinary_user import users_folder
 from volgraph import testing
 from volgraph.testing.directory.steps import Step
@@ -121,7 +122,7 @@ A_COPY_FALLS: dict[str, list[Step]] = {
 }
 
 
-@on_both
+@pytest.mark.parametrize("backend", ["asyncio", soak("trio")])
 @pytest.mark.parametrize("name", STACKS)
 def test_a_difference_that_was_found_is_none_any_more(name: str, backend: str, tmp_path: Path) -> None:
     bricks = Bricks(tmp_path)
@@ -131,7 +132,7 @@ def test_a_difference_that_was_found_is_none_any_more(name: str, backend: str, t
         )
 
 
-@on_both
+@pytest.mark.parametrize("backend", ["asyncio", soak("trio")])
 @pytest.mark.parametrize("what", ORDINARY_USER)
 def test_a_difference_that_an_ordinary_user_found_is_none_any_more(what: str, backend: str) -> None:
     with users_folder() as folder:

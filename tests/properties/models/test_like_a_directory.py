@@ -1,13 +1,14 @@
-"""Every stack answers like a plain directory: ten thousand random steps, as root and as an ordinary user."""
+"""Every stack answers like a plain directory: random steps, as root and as an ordinary user."""
 
 import os
-import zlib
 from collections.abc import Callable, Iterator
+from itertools import product
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.support.cases import soak
 from tests.support.models.directory_mutants import (
     ForgetsTheReplaced,
     ForgetsTheTime,
@@ -17,26 +18,18 @@ from tests.support.models.directory_mutants import (
     RemembersNames,
     SkipsWhenGoingOn,
 )
-from tests.support.models.stacks import STACKS, Bricks, Falling, as_user, on_both, play
+from tests.support.models.stacks import STACKS, Bricks, Falling, as_user, play
 from tests.support.storage.bricks import AS_ROOT
 from tests.support.storage.ordinary_user import IN_MEMORY, USER, users_folder
-from tests.turns import by_turns
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Call, Loc, Removed, ReplyFuture, Translator
 from volgraph.testing.directory.machine import Tally
 from volgraph.translators import Afr, Memory, Posix
 
 STEPS = 320
-"""Of each stack on each event loop, and twice as an ordinary user: twenty-two times."""
 STEPS_OF_A_SOAK = 10_000
 
 Say = Callable[[str, object], None]
-
-
-def seed_of(*parts: str) -> int | None:
-    """Another one for each test, and always the same; a soak looks somewhere new."""
-    soaking = os.environ.get("HYPOTHESIS_PROFILE") == "soak"
-    return None if soaking else zlib.crc32("".join(parts).encode())
 
 
 @pytest.fixture
@@ -49,23 +42,36 @@ def folder(backend: str) -> Iterator[Path]:
 # --- without a difference --------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("name", "backend"), by_turns(STACKS, ["asyncio", "trio"]))
-def test_a_stack_answers_like_a_plain_directory(name: str, backend: str, folder: Path, record_property: Say) -> None:
-    tally = play(STACKS[name], folder, backend, STEPS, seed_of(name, backend))
+IN_CI = {
+    "memory": ("trio", 1),
+    "posix, xattr": ("asyncio", 2),
+    "posix, sidecar": ("asyncio", 3),
+    "posix, threads": ("trio", 4),
+    "posix below locks, index and trace": ("asyncio", 5),
+    "posix behind client and server": ("trio", 6),
+    "afr of two": ("asyncio", 7),
+    "afr of three with two copies": ("asyncio", 8),
+    "afr of two behind clients and servers": ("asyncio", 9),
+    "afr of three, one falls": ("trio", 10),
+    "unify": ("asyncio", 11),
+}
+"""The event loop and the seed of each stack. In soak, a seed of None draws a new one."""
 
-    record_property("model steps", f"{name}, {backend}: {tally}")
-    assert tally.total >= STEPS
 
-
-@pytest.mark.soak
-@on_both
-@pytest.mark.parametrize("name", STACKS)
-def test_a_stack_answers_like_a_plain_directory_for_long(
-    name: str, backend: str, folder: Path, record_property: Say
+@pytest.mark.parametrize(
+    ("name", "backend", "seed", "steps"),
+    [
+        *((name, *IN_CI[name], STEPS) for name in STACKS),
+        *(soak(name, backend, None, STEPS_OF_A_SOAK) for name, backend in product(STACKS, ["asyncio", "trio"])),
+    ],
+)
+def test_a_stack_answers_like_a_plain_directory(
+    name: str, backend: str, steps: int, seed: int | None, folder: Path, record_property: Say
 ) -> None:
-    tally = play(STACKS[name], folder, backend, STEPS_OF_A_SOAK, seed_of(name, backend))
+    tally = play(STACKS[name], folder, backend, steps, seed)
 
     record_property("model steps", f"{name}, {backend}: {tally}")
+    assert tally.total >= steps
 
 
 @pytest.mark.soak
@@ -171,38 +177,22 @@ def filled(folder: Path, pairs: int) -> dict[str, Any]:
     }
 
 
-@pytest.mark.parametrize("backend", ["asyncio"])
+@pytest.mark.parametrize(("steps", "seed"), [(STEPS, 1), soak(STEPS_OF_A_SOAK, None)])
+@pytest.mark.parametrize("backend", ["asyncio", soak("trio")])
 def test_a_brick_of_an_ordinary_user_answers_like_that_users_directory(
-    backend: str, folder: Path, record_property: Say
+    backend: str, steps: int, seed: int | None, folder: Path, record_property: Say
 ) -> None:
-    told = as_user(lambda bricks: bricks.posix(), folder, backend, STEPS, seed_of("user", backend))
+    told = as_user(lambda bricks: bricks.posix(), folder, backend, steps, seed)
 
     record_property("model steps", f"posix, ordinary user, {backend}: {told}")
 
 
-@pytest.mark.parametrize("backend", ["trio"])
+@pytest.mark.parametrize(("steps", "seed", "pairs"), [(STEPS, 1, 40), soak(STEPS_OF_A_SOAK, None, 300)])
+@pytest.mark.parametrize("backend", [soak("asyncio"), "trio"])
 def test_a_directory_with_files_of_other_owners_is_served_as_it_is(
-    backend: str, folder: Path, record_property: Say
+    backend: str, steps: int, seed: int | None, pairs: int, folder: Path, record_property: Say
 ) -> None:
-    more = filled(folder, 40)
-    told = as_user(folder=folder, backend=backend, steps=STEPS, seed=seed_of("filled", backend), **more)
-
-    record_property("model steps", f"posix, ordinary user, files of others, {backend}: {told}")
-
-
-@pytest.mark.soak
-@on_both
-def test_a_brick_of_an_ordinary_user_for_long(backend: str, folder: Path, record_property: Say) -> None:
-    told = as_user(lambda bricks: bricks.posix(), folder, backend, STEPS_OF_A_SOAK, None)
-
-    record_property("model steps", f"posix, ordinary user, {backend}: {told}")
-
-
-@pytest.mark.soak
-@on_both
-def test_a_directory_with_files_of_other_owners_for_long(backend: str, folder: Path, record_property: Say) -> None:
-    more = filled(folder, 300)
-    told = as_user(folder=folder, backend=backend, steps=STEPS_OF_A_SOAK, seed=None, **more)
+    told = as_user(folder=folder, backend=backend, steps=steps, seed=seed, **filled(folder, pairs))
 
     record_property("model steps", f"posix, ordinary user, files of others, {backend}: {told}")
 

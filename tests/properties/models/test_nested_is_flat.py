@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.cases import soak
 from tests.support.cluster.bench import Bench, Switch
 from volgraph.graph import Graph, Loc, NewAttributes, State, Translator
 from volgraph.testing.time.loop import run
@@ -130,7 +131,7 @@ async def works(fop: Any) -> bool:
     return True
 
 
-@pytest.mark.parametrize("shape", [FLAT, PAIR_OF_PAIRS, TRIO_OF_PAIRS, THREE_LEVELS])
+@pytest.mark.parametrize("shape", [FLAT, PAIR_OF_PAIRS, soak(TRIO_OF_PAIRS), THREE_LEVELS])
 def test_availability_is_the_truth_table_of_the_tree(shape: Shape) -> None:
     for up in itertools.product((False, True), repeat=shape.bricks):
         follows_its_truth_table(shape, up)
@@ -145,9 +146,9 @@ def test_availability_of_any_tree_is_its_truth_table(shape: Shape, data: st.Data
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("part", range(4))
+@pytest.mark.parametrize("batch", range(4))
 def test_availability_of_many_trees_is_their_truth_table(
-    part: int, record_property: Callable[[str, object], None]
+    batch: int, record_property: Callable[[str, object], None]
 ) -> None:
     states: list[int] = []
 

@@ -25,6 +25,7 @@ from hypothesis import example, given, note, settings
 from hypothesis import strategies as st
 
 import volgraph
+from tests.support.cases import soak
 from tests.support.models.killed_client import Life, Mortal
 from volgraph import Volume
 from volgraph.graph import Graph
@@ -349,11 +350,11 @@ async def play(copies: str, steps: list[tuple[Any, ...]]) -> None:
             await world.close()
 
 
-@pytest.mark.parametrize("copies", ["ab", "abc"])
-def test_no_version_is_lost(copies: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("copies", "examples"), [("ab", 50), ("abc", 20), soak("ab", 500), soak("abc", 500)])
+def test_no_version_is_lost(copies: str, examples: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(edits, "REST_NS", 0)  # no edit is made while a heal is at work
 
-    @settings(max_examples=50)
+    @settings(max_examples=examples)
     @given(steps_over(copies))
     @example([(leave_out, "a"), (write, "x"), (leave_out, "b")])
     def histories(steps: list[tuple[Any, ...]]) -> None:

@@ -2,12 +2,13 @@
 stands at a path."""
 
 import os
+from itertools import product
 from pathlib import Path
 
 import pytest
 
+from tests.support.cases import soak_except
 from tests.support.models.by_hand import Step, play
-from tests.turns import by_turns
 from volgraph.graph.disk import Disk
 from volgraph.translators.cluster.afr.reads import glancing
 
@@ -53,7 +54,21 @@ ORDERS = 200
 the tasks is compared with those of up to so many: some outcomes come in one order of thirty."""
 
 
-@pytest.mark.parametrize(("change", "copy"), by_turns(CHANGES, [0, 1]))
+IN_CI = [
+    ("edited", 1),
+    ("replaced by an equal one", 0),
+    ("removed", 1),
+    ("renamed over the other", 0),
+    ("folder above renamed", 0),
+    ("folder removed", 0),
+    ("folder made anew", 1),
+    ("a symlink to the folder at the top", 0),
+    ("put beside", 1),
+]
+"""One change of each kind. They include the controls for `FAULTS`."""
+
+
+@pytest.mark.parametrize(("change", "copy"), soak_except(product(CHANGES, [0, 1]), ci=IN_CI))
 def test_a_change_by_hand_is_noticed_by_the_next_call(change: str, copy: int, tmp_path: Path) -> None:
     check(change, copy, CALLS, tmp_path)
 

@@ -5,14 +5,15 @@ import os
 import random
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
+from itertools import product
 
 import anyio
 import attrs
 import pytest
 
 import volgraph
+from tests.support.cases import soak_except
 from tests.support.protocol.simulated import PORT, serving
-from tests.turns import by_turns
 from volgraph import Volume
 from volgraph.testing.time.loop import BACKENDS, run
 from volgraph.testing.time.network import SimNetwork
@@ -90,7 +91,9 @@ async def change_and_read(volumes: Sequence[Volume], seed: int) -> None:
             tasks.start_soon(read_all, volume, versions)
 
 
-@pytest.mark.parametrize(("seed", "backend"), by_turns(range(4), BACKENDS))
+@pytest.mark.parametrize(
+    ("seed", "backend"), soak_except(product(range(20), BACKENDS), ci=[(0, "asyncio"), (1, "trio")])
+)
 def test_a_reader_gets_a_state_that_existed_while_other_clients_change_the_names(backend: str, seed: int) -> None:
     async def main() -> None:
         network = SimNetwork(seed, delay=(0.0001, 0.02))

@@ -1,4 +1,7 @@
-"""cluster/afr under every schedule of faults, and the historic bugs that must be found when they are planted."""
+"""Fault sweeps of cluster/afr, and the planted bugs that the proofs must find.
+
+Every single fault of every change on two replicas is in the smoke tier. A `faults_max` of None means every schedule.
+"""
 
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -8,59 +11,39 @@ import pytest
 
 from tests.proofs.mutants.__main__ import MUTANTS, Mutant, hunt, majority, mirror
 from tests.proofs.mutants.hunts import half
-from tests.proofs.operations_attributes import FSETATTR_WITH_SIZE, SETATTR
+from tests.proofs.mutants.trees import TREES
+from tests.proofs.operations_attributes import FSETATTR_WITH_SIZE
 from tests.proofs.operations_many_files import MAKE_THREE, WRITE_THREE
+from tests.support.cases import soak, soak_except
 from tests.support.simulation.sweeps import (
     AN_UNLOCK_IS_NEVER_REFUSED,
     CHANGES,
-    Bears,
-    a_part_of,
+    EACH_KIND,
+    ONE_TRANSACTION,
+    REPLACE,
+    TWO_TRANSACTIONS,
+    Verify,
     late,
     name_of,
+    named,
     nothing_broken,
-    of,
+    sweeps,
 )
-from tests.turns import by_turns, one_in
 from volgraph.graph import Translator
 from volgraph.testing.sweeping.bench import Replicate
 from volgraph.testing.sweeping.fated import OK, REPLY_LATE, REQUEST_LOST, Fate, Phase
 from volgraph.testing.sweeping.invariants import INVARIANTS, Majority, any_child
 from volgraph.testing.sweeping.operations import WRITE_AND_LEAVE, WRITEV, Operation
-from volgraph.testing.sweeping.operations_names import (
-    CREATE,
-    MKDIR,
-    RENAMES_ELSEWHERE,
-    RENAMES_WITHIN,
-    SYMLINK,
-    UNLINK,
-)
+from volgraph.testing.sweeping.operations_names import CREATE, RENAMES_ELSEWHERE, SYMLINK
 from volgraph.testing.sweeping.sweep import LATE_TOO, SweepReport, sweep, sweep_heal
 from volgraph.translators.cluster.afr import Afr
 
-TWICE = tuple(change for change in CHANGES if change.twice)
-OF_EACH_KIND = (
-    WRITEV,
-    WRITE_AND_LEAVE,
-    SETATTR,
-    CREATE,
-    MKDIR,
-    SYMLINK,
-    UNLINK,
-    RENAMES_WITHIN[1],
-    RENAMES_ELSEWHERE[2],
-)
-VARIANTS = tuple(change for change in CHANGES if change not in (WRITEV, CREATE, UNLINK, RENAMES_WITHIN[1], *TWICE))
-TELLING_OF_LEAVES = tuple(name for name in INVARIANTS if name != "I04")
-"""All but I04: a pair of copies has a quorum of its own."""
-WITH_STAND_INS = TELLING_OF_LEAVES
-"""Bytes are sent only to the copies that are to hold them."""
-
-
-def parts_of(operations: Sequence[Operation], parts: int) -> pytest.MarkDecorator:
-    """Every part of a long sweep is a test of its own: so they are spread over processes."""
-    each = [(operation, (part, parts)) for operation in operations for part in range(parts)]
-    ids = [f"{operation.name}, {part + 1} of {parts}" for operation, (part, _) in each]
-    return pytest.mark.parametrize(("operation", "part"), each, ids=ids)
+MOVE_DIRECTORY = RENAMES_ELSEWHERE[2]
+MORE_KINDS = (*EACH_KIND, WRITE_AND_LEAVE, SYMLINK, MOVE_DIRECTORY)
+SIZE_CHANGES = named("append", "ftruncate", "open with O_TRUNC", "fsetattr of size and mode", "mknod with contents")
+"""Changes whose result depends on the contents, which an arbiter does not hold."""
+WITHOUT_I04 = tuple(name for name in INVARIANTS if name != "I04")
+"""An inner pair has a quorum of its own, and an arbiter receives no data."""
 
 
 def pair_of_pairs(children: Sequence[Translator], quorum: str = "none", laggard_timeout: float = 0.0) -> Translator:
@@ -84,7 +67,6 @@ def nested(
     drawn: int = 0,
     replicate: Replicate = pair_of_pairs,
     fates: Mapping[Phase, Sequence[Fate]] = AN_UNLOCK_IS_NEVER_REFUSED,
-    part: tuple[int, int] = (0, 1),
 ) -> SweepReport:
     return sweep(
         replicate,
@@ -95,70 +77,66 @@ def nested(
         faults_max=faults_max,
         drawn=drawn,
         seed=1,
-        part=part,
-        invariants=TELLING_OF_LEAVES,
+        invariants=WITHOUT_I04,
     )
 
 
-# --- what every run of the tests sees --------------------------------------------------------------------------------
+# --- flat mirrors ----------------------------------------------------------------------------------------------------
 
 
-@of([WRITEV, CREATE, UNLINK, RENAMES_WITHIN[1]])
-def test_two_copies_bear_every_two_faults(operation: Operation) -> None:
-    nothing_broken(sweep(mirror, operation, 2, faults_max=2))
+@sweeps(
+    "faults_max",
+    ci={2: [*EACH_KIND, *named("append", "writev and fsync", "rmdir")], 3: [WRITEV]},
+    soak={None: ONE_TRANSACTION, 3: TWO_TRANSACTIONS},
+)
+def test_two_replicas(operation: Operation, faults_max: int | None, verify: Verify) -> None:
+    report = sweep(mirror, operation, 2, faults_max=faults_max)
+
+    verify(report)
+    if (operation, faults_max) == (WRITEV, 3):
+        assert report.schedules > 2000
 
 
-@of(VARIANTS)
-def test_two_copies_bear_two_faults_in_every_variant_of_a_change(operation: Operation) -> None:
-    """They take turns: the first fault of one variant comes at question 1, 9, 17 and so on, that of the next variant at
-    2, 10, 18. `make soak` tries all faults of each."""
-    nothing_broken(sweep(mirror, operation, 2, faults_max=2, part=(VARIANTS.index(operation) % 8, 8)))
+@sweeps("faults_max", ci={1: EACH_KIND, 2: [WRITEV, CREATE, REPLACE]}, soak={3: CHANGES})
+def test_two_replicas_of_which_the_first_is_needed(operation: Operation, faults_max: int, verify: Verify) -> None:
+    verify(sweep(majority, operation, 2, quorum=Majority(2), faults_max=faults_max))
 
 
-@of([WRITEV])
-def test_two_copies_bear_every_three_faults(operation: Operation) -> None:
-    report = sweep(mirror, operation, 2, faults_max=3)
-
-    nothing_broken(report)
-    assert report.schedules > 2000
+@sweeps("faults_max", ci={1: EACH_KIND}, soak={4: ONE_TRANSACTION, 3: TWO_TRANSACTIONS})
+def test_three_replicas(operation: Operation, faults_max: int, verify: Verify) -> None:
+    verify(sweep(majority, operation, 3, quorum=Majority(3), faults_max=faults_max))
 
 
-@of([WRITEV, CREATE, RENAMES_WITHIN[1]])
-def test_two_copies_of_which_the_first_is_needed_bear_every_two_faults(operation: Operation) -> None:
-    nothing_broken(sweep(majority, operation, 2, quorum=Majority(2), faults_max=2))
+@sweeps("drawn", ci={25: [*MORE_KINDS, *SIZE_CHANGES]}, soak={1000: CHANGES})
+def test_three_replicas_with_random_faults(operation: Operation, drawn: int, verify: Verify) -> None:
+    verify(sweep(majority, operation, 3, drawn=drawn, seed=1))
 
 
-@of(CHANGES)
-def test_three_copies_bear_faults_drawn_at_random(operation: Operation) -> None:
-    nothing_broken(sweep(majority, operation, 3, drawn=25, seed=1))
+@sweeps("faults_max", ci={1: [*MORE_KINDS, *SIZE_CHANGES]}, soak={1: CHANGES})
+def test_two_replicas_and_an_arbiter(operation: Operation, faults_max: int, verify: Verify) -> None:
+    verify(sweep(half, operation, 3, faults_max=faults_max, invariants=WITHOUT_I04))
 
 
-@a_part_of(CHANGES, 4)
-def test_two_copies_and_a_stand_in_bear_every_fault(operation: Operation, part: tuple[int, int]) -> None:
-    nothing_broken(sweep(half, operation, 3, faults_max=1, invariants=WITH_STAND_INS, part=part))
+@sweeps("faults_max", ci={1: MORE_KINDS}, soak={1: CHANGES})
+def test_one_replica_and_an_arbiter(operation: Operation, faults_max: int, verify: Verify) -> None:
+    verify(sweep(half, operation, 2, quorum=Majority(2), faults_max=faults_max, invariants=WITHOUT_I04))
 
 
-@of(OF_EACH_KIND)
-def test_one_copy_and_a_stand_in_bear_every_fault(operation: Operation) -> None:
-    nothing_broken(sweep(half, operation, 2, quorum=Majority(2), faults_max=1, invariants=WITH_STAND_INS))
+# --- late replies ----------------------------------------------------------------------------------------------------
 
 
-@of(OF_EACH_KIND)
-def test_a_pair_of_pairs_bears_two_faults_drawn_at_random(operation: Operation) -> None:
-    nothing_broken(nested(operation, faults_max=2, drawn=40))
+@pytest.mark.parametrize("quorum", ["none", soak("auto")])
+@sweeps(
+    "faults_max",
+    ci={1: [*MORE_KINDS, *named("writev and fsync", "mknod, then unlink")], 2: [WRITEV]},
+    soak={2: CHANGES},
+)
+def test_two_replicas_with_late_replies(operation: Operation, faults_max: int, quorum: str, verify: Verify) -> None:
+    report = late(operation, 2, quorum, faults_max=faults_max)
 
-
-@a_part_of(CHANGES, 2)
-def test_two_copies_bear_a_late_answer(operation: Operation, part: tuple[int, int]) -> None:
-    nothing_broken(late(operation, 2, faults_max=1, part=part))
-
-
-@of([WRITEV])
-def test_two_copies_bear_a_late_answer_and_another_fault(operation: Operation) -> None:
-    report = late(operation, 2, faults_max=2)
-
-    nothing_broken(report)
-    assert report.schedules > 1000
+    verify(report)
+    if (operation, faults_max, quorum) == (WRITEV, 2, "none"):
+        assert report.schedules > 1000
 
 
 def test_the_only_copy_that_has_new_attributes_is_no_laggard_when_the_contents_are_settled() -> None:
@@ -169,38 +147,61 @@ def test_the_only_copy_that_has_new_attributes_is_no_laggard_when_the_contents_a
     nothing_broken(late(operation, 2, fates=fates, faults_max=2))
 
 
-@of([WRITEV, RENAMES_WITHIN[1]])
-def test_three_copies_bear_late_answers_and_other_faults_drawn_at_random(operation: Operation) -> None:
-    nothing_broken(late(operation, 3, "auto", faults_max=2, drawn=60, seed=1))
+@sweeps("drawn", ci={60: EACH_KIND}, soak={0: CHANGES})
+def test_three_replicas_with_late_replies(operation: Operation, drawn: int, verify: Verify) -> None:
+    """With `drawn` 0, every schedule of two faults is tried."""
+    verify(late(operation, 3, "auto", faults_max=2, drawn=drawn, seed=1))
 
 
-@of([WRITEV, CREATE])
-def test_a_pair_of_pairs_bears_a_late_answer_drawn_at_random(operation: Operation) -> None:
-    nothing_broken(nested(operation, 1, drawn=60, replicate=pair_of_impatient_pairs, fates=LATE_TOO))
+# --- nested mirrors: with `drawn` 0, every schedule is tried ---------------------------------------------------------
 
 
-@of(OF_EACH_KIND)
-def test_a_heal_disturbed_at_any_fop_loses_nothing(operation: Operation) -> None:
-    nothing_broken(sweep_heal(mirror, operation, 2))
+@sweeps("drawn", ci={40: MORE_KINDS}, soak={0: CHANGES})
+def test_a_pair_of_pairs_with_two_faults(operation: Operation, drawn: int, verify: Verify) -> None:
+    verify(nested(operation, faults_max=2, drawn=drawn))
 
 
-@a_part_of(OF_EACH_KIND, 4)
-def test_a_heal_of_two_copies_and_a_stand_in_disturbed_at_any_fop_loses_nothing(
-    operation: Operation, part: tuple[int, int]
-) -> None:
-    nothing_broken(sweep_heal(half, operation, 3, part=part))
+@sweeps("drawn", ci={15: EACH_KIND}, soak={3000: CHANGES, 0: [WRITEV, CREATE]})
+def test_a_pair_of_strict_pairs_with_three_faults(operation: Operation, drawn: int, verify: Verify) -> None:
+    verify(nested(operation, faults_max=3, drawn=drawn, replicate=pair_of_strict_pairs))
 
 
-@pytest.mark.parametrize(("operation", "copies"), by_turns([WRITE_THREE, MAKE_THREE], [2, 3]), ids=name_of)
-def test_a_heal_of_many_files_disturbed_at_any_fop_loses_nothing(operation: Operation, copies: int) -> None:
-    nothing_broken(sweep_heal(mirror if copies == 2 else majority, operation, copies))
+@sweeps("drawn", ci={30: EACH_KIND}, soak={0: CHANGES})
+def test_a_pair_of_pairs_with_a_late_reply(operation: Operation, drawn: int, verify: Verify) -> None:
+    verify(nested(operation, 1, drawn=drawn, replicate=pair_of_impatient_pairs, fates=LATE_TOO))
 
 
-@a_part_of([WRITE_THREE, MAKE_THREE], 4)
-def test_a_heal_of_many_files_with_a_stand_in_disturbed_at_any_fop_loses_nothing(
-    operation: Operation, part: tuple[int, int]
-) -> None:
-    nothing_broken(sweep_heal(half, operation, 3, part=part))
+# --- faults during a heal --------------------------------------------------------------------------------------------
+
+MANY_FILES = (WRITE_THREE, MAKE_THREE)
+
+
+@sweeps("faults_max", ci={1: [*EACH_KIND, SYMLINK, WRITE_THREE]}, soak={1: MANY_FILES, 2: CHANGES})
+def test_a_heal_of_two_replicas(operation: Operation, faults_max: int, verify: Verify) -> None:
+    verify(sweep_heal(mirror, operation, 2, faults_max=faults_max))
+
+
+@sweeps("drawn", ci={15: EACH_KIND, 60: [MAKE_THREE]}, soak={0: [*CHANGES, *MANY_FILES]})
+def test_a_heal_of_three_replicas(operation: Operation, drawn: int, verify: Verify) -> None:
+    """With `drawn` 0, every single fault is tried."""
+    verify(sweep_heal(majority, operation, 3, drawn=drawn, seed=1))
+
+
+@pytest.mark.parametrize(
+    "operation", soak_except([*MORE_KINDS, *MANY_FILES], ci=[*EACH_KIND, WRITE_THREE]), ids=name_of
+)
+def test_a_heal_of_two_replicas_and_an_arbiter(operation: Operation, verify: Verify) -> None:
+    verify(sweep_heal(half, operation, 3))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("operation", MANY_FILES, ids=name_of)
+def test_a_heal_of_many_files_with_two_random_faults(operation: Operation, verify: Verify) -> None:
+    verify(sweep_heal(mirror, operation, 2, faults_max=2, drawn=3000))
+    verify(sweep_heal(majority, operation, 3, faults_max=2, drawn=3000))
+
+
+# --- planted bugs ----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.id)
@@ -211,100 +212,7 @@ def test_a_planted_bug_is_found(mutant: Mutant) -> None:
     assert found.killed, str(found)
 
 
-@pytest.mark.parametrize("mutant", one_in(4, MUTANTS), ids=lambda mutant: mutant.id)
+@pytest.mark.parametrize("mutant", [each for each in MUTANTS if each not in TREES], ids=lambda mutant: mutant.id)
 def test_the_hunt_for_a_planted_bug_finds_nothing_without_it(mutant: Mutant) -> None:
+    """The controls of `TREES` are unit tests, which run the same scenarios."""
     assert mutant.hunt() == ""
-
-
-# --- what takes long -------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.soak
-@parts_of([change for change in CHANGES if not change.twice], 4)
-def test_two_copies_bear_every_schedule_of_every_change(
-    operation: Operation, part: tuple[int, int], bears: Bears
-) -> None:
-    bears(sweep(mirror, operation, 2, part=part))
-
-
-@pytest.mark.soak
-@of(TWICE)
-def test_two_copies_bear_every_three_faults_in_two_changes(operation: Operation, bears: Bears) -> None:
-    bears(sweep(mirror, operation, 2, faults_max=3))
-
-
-@pytest.mark.soak
-@of(CHANGES)
-def test_two_copies_of_which_the_first_is_needed_bear_every_three_faults(operation: Operation, bears: Bears) -> None:
-    bears(sweep(majority, operation, 2, quorum=Majority(2), faults_max=3))
-
-
-@pytest.mark.soak
-@parts_of([change for change in CHANGES if not change.twice], 4)
-def test_three_copies_bear_every_four_faults(operation: Operation, part: tuple[int, int], bears: Bears) -> None:
-    bears(sweep(majority, operation, 3, quorum=Majority(3), faults_max=4, part=part))
-
-
-@pytest.mark.soak
-@parts_of(TWICE, 4)
-def test_three_copies_bear_every_three_faults_in_two_changes(
-    operation: Operation, part: tuple[int, int], bears: Bears
-) -> None:
-    bears(sweep(majority, operation, 3, quorum=Majority(3), faults_max=3, part=part))
-
-
-@pytest.mark.soak
-@parts_of(CHANGES, 4)
-def test_a_pair_of_pairs_bears_every_two_faults(operation: Operation, part: tuple[int, int], bears: Bears) -> None:
-    bears(nested(operation, faults_max=2, part=part))
-
-
-@pytest.mark.soak
-@parts_of([WRITEV, CREATE], 8)
-def test_a_pair_of_pairs_bears_every_three_faults(operation: Operation, part: tuple[int, int], bears: Bears) -> None:
-    bears(nested(operation, faults_max=3, replicate=pair_of_strict_pairs, part=part))
-
-
-@pytest.mark.soak
-@of(CHANGES)
-def test_a_pair_of_pairs_bears_three_faults_drawn_at_random(operation: Operation, bears: Bears) -> None:
-    bears(nested(operation, faults_max=3, drawn=3000, replicate=pair_of_strict_pairs))
-
-
-@pytest.mark.soak
-@of(CHANGES)
-def test_a_heal_disturbed_twice_loses_nothing(operation: Operation, bears: Bears) -> None:
-    bears(sweep_heal(mirror, operation, 2, faults_max=2))
-
-
-@pytest.mark.soak
-@of([WRITE_THREE, MAKE_THREE])
-def test_a_heal_of_many_files_disturbed_twice_loses_nothing(operation: Operation, bears: Bears) -> None:
-    bears(sweep_heal(mirror, operation, 2, faults_max=2, drawn=3000))
-    bears(sweep_heal(majority, operation, 3, faults_max=2, drawn=3000))
-
-
-@pytest.mark.soak
-@of(CHANGES)
-def test_a_heal_of_any_change_disturbed_at_any_fop_loses_nothing(operation: Operation, bears: Bears) -> None:
-    bears(sweep_heal(mirror, operation, 2))
-    bears(sweep_heal(majority, operation, 3))
-
-
-@pytest.mark.soak
-@of(CHANGES)
-def test_two_copies_bear_a_late_answer_and_another_fault_in_every_change(operation: Operation, bears: Bears) -> None:
-    bears(late(operation, 2, faults_max=2))
-    bears(late(operation, 2, "auto", faults_max=2))
-
-
-@pytest.mark.soak
-@of(CHANGES)
-def test_three_copies_bear_a_late_answer_and_another_fault_in_every_change(operation: Operation, bears: Bears) -> None:
-    bears(late(operation, 3, "auto", faults_max=2))
-
-
-@pytest.mark.soak
-@of(CHANGES)
-def test_a_pair_of_pairs_bears_a_late_answer_in_every_change(operation: Operation, bears: Bears) -> None:
-    bears(nested(operation, 1, replicate=pair_of_impatient_pairs, fates=LATE_TOO))

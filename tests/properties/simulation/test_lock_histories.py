@@ -1,10 +1,12 @@
 """I21 on whole clusters: if two clients believe that they hold conflicting locks, one of them cannot write any more."""
 
 from collections import Counter
+from itertools import product
 
 import pytest
 
 from tests.proofs.lock_histories import NONE, ROLLING, ROUGH, Claim, LockHistory, lock_history
+from tests.support.cases import soak, soak_except
 from volgraph.testing.playing.tree import Tree, afr, brick
 from volgraph.testing.time.loop import BACKENDS
 
@@ -24,10 +26,14 @@ TREES = {
 every_tree = pytest.mark.parametrize("tree", TREES.values(), ids=TREES.keys())
 
 
-@pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.parametrize("tree", [ONE, THREE], ids=["one brick", "three copies"])
-def test_without_faults_no_lock_is_lost(tree: Tree, backend: str) -> None:
-    history = lock_history(tree, NONE, 1, backend, 100)
+@pytest.mark.parametrize(
+    ("name", "backend"),
+    soak_except(
+        product(["one brick", "three copies"], BACKENDS), ci=[("one brick", "asyncio"), ("three copies", "trio")]
+    ),
+)
+def test_without_faults_no_lock_is_lost(name: str, backend: str) -> None:
+    history = lock_history(TREES[name], NONE, 1, backend, 100)
 
     assert not history.violations()
     assert not _troubles(history)
@@ -52,7 +58,7 @@ def test_whatever_breaks_nobody_writes_under_a_lock_that_another_has(tree: Tree)
     assert not lock_history(tree, ROUGH, 0, seconds=80).violations()
 
 
-@pytest.mark.parametrize("tree", [TWO, THREE, NESTED], ids=["two copies", "three copies", "a tree of four"])
+@pytest.mark.parametrize("tree", [TWO, THREE, soak(NESTED)], ids=["two copies", "three copies", "a tree of four"])
 def test_an_afr_knows_what_its_children_have_forgotten_though_they_do_not_say_so(tree: Tree) -> None:
     assert not lock_history(tree, ROUGH, 1, seconds=80, strict=False).violations()
 

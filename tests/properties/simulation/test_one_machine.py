@@ -44,10 +44,10 @@ def test_clients_see_one_history_whatever_happens_to_the_owners(seed: int, backe
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("part", range(8))
-def test_many_clients_see_one_history(part: int, record_property: Callable[[str, object], None]) -> None:
+@pytest.mark.parametrize("first_seed", range(0, 8000, 1000))
+def test_many_clients_see_one_history(first_seed: int, record_property: Callable[[str, object], None]) -> None:
     ended: Counter[str] = Counter()
-    for seed in range(part * 1000, part * 1000 + 250):
+    for seed in range(first_seed, first_seed + 250):
         history = drawn(seed)
         assert_invariants(history)
         ended.update(event.error or "acked" for event in history.events)

@@ -10,6 +10,7 @@ import anyio
 import attrs
 import pytest
 
+from tests.support.cases import soak
 from tests.support.cluster.by_path import Paths
 from volgraph.graph import Call, Graph, State
 from volgraph.testing.playing.cluster import Cluster
@@ -132,7 +133,7 @@ async def play(seed: int, rounds: int = 5) -> list[str]:
     return left
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, soak(1)])
 def test_all_is_as_the_program_has_left_it(seed: int) -> None:
     assert run(lambda: play(seed), seed).value == []
 

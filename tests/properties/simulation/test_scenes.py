@@ -10,6 +10,7 @@ import anyio
 import pytest
 from hypothesis import Phase, find, given, settings
 
+from tests.support.cases import soak
 from tests.support.paths import ROOT
 from tests.support.simulation.quorum import Quorum, broken
 from tests.support.whole_seconds import whole_seconds
@@ -28,13 +29,13 @@ SPLIT_BRAIN = """
 """
 
 
-def mirror(copies):
+def no_quorum(copies):
     return Afr("mirror", copies, quorum_type="none")
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 def test_split_brain_is_shown(backend):
-    story = play(SPLIT_BRAIN, mirror, backend=backend)
+    story = play(SPLIT_BRAIN, no_quorum, backend=backend)
 
     happened = [line.split(maxsplit=1)[1] for line in str(story).splitlines()[2:]]
     assert story.wrong == "x cannot be read though all disks are back: EIO"
@@ -56,10 +57,9 @@ def test_split_brain_is_shown(backend):
     assert story.svg().count("get x: EIO") == 2
 
 
-@pytest.mark.soak
 def test_hunt_finds_the_split_brain_by_itself():
     with pytest.raises(Broken) as caught:
-        hunt(mirror, scenes=1000)
+        hunt(no_quorum, scenes=1000)
 
     assert len(caught.value.replay.split(";")) <= 5
     assert "cannot be read though all disks are back" in caught.value.story
@@ -89,7 +89,7 @@ def test_three_copies_have_no_split_brain_and_equal_seeds_give_equal_stories():
 )
 def test_a_wrong_line_is_told_with_what_could_stand_there(scene, told):
     with pytest.raises(ValueError) as caught:
-        play(f"0 one put x\n{scene}", mirror)
+        play(f"0 one put x\n{scene}", no_quorum)
 
     assert told in str(caught.value)
 
@@ -98,8 +98,8 @@ def test_a_wrong_line_is_told_with_what_could_stand_there(scene, told):
     ("without", "lines"),
     [
         ("most of the disks", 4),
-        pytest.param("fsync of the name", 5, marks=pytest.mark.soak),
-        pytest.param("writing back", 11, marks=pytest.mark.soak),
+        ("fsync of the name", 5),
+        ("writing back", 11),
     ],
 )
 def test_a_defect_of_a_quorum_is_found_in_a_small_scene(without, lines):
@@ -186,11 +186,11 @@ def test_a_program_on_one_volume_loses_a_name_that_it_has_not_synced():
         async def get(self, key):
             return await self.volume.read_bytes(key) if await self.volume.exists(key) else None
 
-    assert not play("0 one put x; 1 a power", mirror, store=Notes).wrong
-    assert "last read nothing" in play("0 one put x; 1 a power; 1 b power", mirror, store=Notes).wrong
+    assert not play("0 one put x; 1 a power", no_quorum, store=Notes).wrong
+    assert "last read nothing" in play("0 one put x; 1 a power; 1 b power", no_quorum, store=Notes).wrong
 
 
-@pytest.mark.parametrize("scenes", [8, pytest.param(1000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("scenes", [8, soak(1000)])
 def test_a_quorum_that_is_right_is_clean_and_the_search_tells_what_it_met(scenes):
     hunted = hunt(store=Quorum, copies=3, scenes=scenes)
 
@@ -236,7 +236,7 @@ def test_hypothesis_finds_a_scene_that_breaks_a_promise():
 def test_a_replay_from_the_command_line_is_played_alone(monkeypatch):
     monkeypatch.setattr(asked, "replay", "0 one put x")
 
-    assert hunt(mirror).scenes == 0
+    assert hunt(no_quorum).scenes == 0
 
 
 def test_a_search_that_the_command_line_cuts_short_says_so(monkeypatch):
@@ -248,11 +248,11 @@ def test_a_search_that_the_command_line_cuts_short_says_so(monkeypatch):
 
 def test_a_search_says_what_it_needs():
     with pytest.raises(ValueError, match="copies=0: choose 1 to 9 disks"):
-        play("", mirror, copies=0)
+        play("", no_quorum, copies=0)
     with pytest.raises(ValueError, match="copies=0: choose 1 to 9 disks"):
-        hunt(mirror, copies=0)
+        hunt(no_quorum, copies=0)
     with pytest.raises(ValueError, match="scenes=0 would try nothing"):
-        hunt(mirror, scenes=0)
+        hunt(no_quorum, scenes=0)
     with pytest.raises(ValueError, match="name what to hunt in"):
         hunt(copies=3)
 

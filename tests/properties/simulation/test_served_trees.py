@@ -1,8 +1,10 @@
 """Simulations of tiered trees whose inner nodes are servers, over links of unequal latency."""
 
+from collections.abc import Iterable
+
 import pytest
 
-from tests.turns import by_turns
+from tests.support.cases import soak
 from volgraph.testing import (
     Fault,
     History,
@@ -19,7 +21,6 @@ from volgraph.testing import (
 )
 from volgraph.testing.playing.shrinking import tree_code
 from volgraph.testing.playing.workload import DELAYS, OF_DISKS, Do, Go, Step
-from volgraph.testing.time.loop import BACKENDS
 
 
 def tiered(depth: int, full: bool = True, name: str = "n") -> Tree:
@@ -30,8 +31,10 @@ def tiered(depth: int, full: bool = True, name: str = "n") -> Tree:
     return afr(name, served(first), served(second))
 
 
-QUICK = {"depth 2": tiered(2), "depth 3": tiered(3), "depth 4, one branch": tiered(4, full=False)}
-TREES = QUICK | {
+TREES = {
+    "depth 2": tiered(2),
+    "depth 3": tiered(3),
+    "depth 4, one branch": tiered(4, full=False),
     "depth 4": tiered(4),
     "three sites": afr("top", *(served(tiered(1, name=site)) for site in "abc")),
     "three servers": afr("top", *map(brick, "abc")),
@@ -92,17 +95,23 @@ def test_writes_continue_without_an_inner_node_and_its_bricks_are_healed() -> No
     assert max(durations(tiered(2), Fault(3.0, Go.KILL, "n1"))) < 1
 
 
-@pytest.mark.parametrize(("name", "backend"), by_turns(QUICK, BACKENDS))
-def test_invariants_hold_under_faults_and_delays(name: str, backend: str) -> None:
-    assert_invariants(drawn(QUICK[name], 1, backend, steps=10))
+def many_seeds(tree: Tree) -> range:
+    return range(1000, 1000 + 400 // len(list(tree.bricks())))
+
+
+@pytest.mark.parametrize(
+    ("name", "backend", "seeds", "steps"),
+    [
+        ("depth 2", "trio", [1], 10),
+        ("depth 4, one branch", "asyncio", [1], 10),
+        *(soak(name, "trio", [1], 10) for name in TREES if name != "depth 2"),
+        *(soak(name, "asyncio", many_seeds(tree), 20) for name, tree in TREES.items()),
+    ],
+)
+def test_invariants_hold_under_faults_and_delays(name: str, backend: str, seeds: Iterable[int], steps: int) -> None:
+    for seed in seeds:
+        assert_or_shrink(drawn(TREES[name], seed, backend, steps))
 
 
 def test_equal_seeds_give_equal_traces() -> None:
     assert len({drawn(tiered(2), 2, steps=4).trace for _ in range(2)}) == 1
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("name", TREES)
-def test_many_seeds(name: str) -> None:
-    for seed in range(1000, 1000 + 400 // len(list(TREES[name].bricks()))):
-        assert_or_shrink(drawn(TREES[name], seed))

@@ -5,15 +5,16 @@ import os
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import product
 
 import attrs
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.cases import soak, soak_except
 from tests.support.simulation.clusters import TREES, drawn
-from tests.turns import by_turns
 from volgraph.testing.playing.history import KILLED, History, assert_invariants, registers
 from volgraph.testing.playing.linearizable import SEARCH_MAX, search, zones
 from volgraph.testing.playing.shrinking import assert_or_shrink
@@ -47,11 +48,21 @@ FOR_LONG = TREES | {
     ),
 }
 """Those that the long search goes through."""
-every_tree = pytest.mark.parametrize("tree", TREES.values(), ids=TREES.keys())
 both_backends = pytest.mark.parametrize("backend", BACKENDS)
 
 
-@pytest.mark.parametrize(("name", "backend"), by_turns(TREES, BACKENDS))
+@pytest.mark.parametrize(
+    ("name", "backend"),
+    soak_except(
+        product(TREES, BACKENDS),
+        ci=[
+            ("mirror of two", "trio"),
+            ("mirror of three with two copies", "asyncio"),
+            ("tree of four", "asyncio"),
+            ("unify over mirrors", "asyncio"),
+        ],
+    ),
+)
 def test_clusters_keep_their_promises_without_faults(name: str, backend: str) -> None:
     history = drawn(TREES[name], 1, backend, count=0)
 
@@ -59,13 +70,22 @@ def test_clusters_keep_their_promises_without_faults(name: str, backend: str) ->
     assert not [event for event in history.events if event.error in ("ENOTCONN", "EIO")]
 
 
-@every_tree
-@pytest.mark.parametrize(("seed", "backend"), by_turns(range(2), BACKENDS))
-def test_clusters_keep_their_promises_under_faults(tree: Tree, backend: str, seed: int) -> None:
-    history = drawn(tree, seed, backend)
+@pytest.mark.parametrize(
+    ("name", "backend", "seeds", "count"),
+    [
+        *((name, "asyncio", [0], 6) for name in TREES),
+        *((name, "trio", [1], 6) for name in ("mirror of two", "strict mirror of three", "mirror of unifies")),
+        *(soak(name, backend, range(1000, 1300), 10) for name, backend in product(FOR_LONG, BACKENDS)),
+    ],
+)
+def test_clusters_keep_their_promises_under_faults(name: str, backend: str, seeds: Iterable[int], count: int) -> None:
+    judged = 0
+    for seed in seeds:
+        history = drawn(FOR_LONG[name], seed, backend, count)
+        assert_or_shrink(history)
+        judged += judged_alike(history)
 
-    assert_invariants(history)
-    assert judged_alike(history) > 5
+    assert judged > 5
 
 
 def judged_alike(history: History) -> int:
@@ -111,7 +131,13 @@ def test_faults_that_are_drawn_happen(record_property: Callable[[str, object], N
     assert happened["acked"] > sum(happened[outcome] for outcome in ("ENOSPC", "EIO", "ENOTCONN", KILLED))
 
 
-@pytest.mark.parametrize(("keep", "name"), by_turns(CRASHES, ["mirror of two", "mirror of three", "tree of four"]))
+@pytest.mark.parametrize(
+    ("keep", "name"),
+    soak_except(
+        product(CRASHES, ["mirror of two", "mirror of three", "tree of four"]),
+        ci=[*product(CRASHES, ["mirror of two"]), ("prefix", "mirror of three"), ("synced", "tree of four")],
+    ),
+)
 def test_what_was_fsynced_outlives_a_loss_of_power_everywhere(keep: Keep, name: str) -> None:
     """A change that was not fsynced may be lost, but then on all bricks."""
     steps = [Step(0.0, Do.CREATE, b"x"), *(Step(0.1, Do.WRITE, b"x", block) for block in (0, 1))]
@@ -216,20 +242,26 @@ def test_other_seeds_give_other_traces() -> None:
 
 
 REPLAY = """
+import sys
 from tests.support.simulation.clusters import TREES
 from volgraph.testing import draw_faults, draw_workload, simulate
-for number, tree in enumerate(list(TREES.values())[2:]):
-    workload, backend = draw_workload(2, steps=6, pause=1.0), ("asyncio", "trio")[number % 2]
-    print(simulate(tree, workload, draw_faults(2, tree, count=6, seconds=6.0), 2, backend).trace)
+tree, backend = TREES[sys.argv[1]], sys.argv[2]
+faults = draw_faults(2, tree, count=6, seconds=6.0)
+print(simulate(tree, draw_workload(2, steps=6, pause=1.0), faults, 2, backend).trace)
 """
 
 
-def test_equal_seeds_give_equal_traces_in_processes_with_other_hash_seeds() -> None:
-    """Also if one of them never collects garbage: what is left then has no say. The plain mirrors of two and of three
-    are parts of the other trees."""
+@pytest.mark.parametrize(
+    ("name", "backend"),
+    soak_except(
+        product(TREES, BACKENDS), ci=[("mirror of three with two copies", "trio"), ("unify over mirrors", "asyncio")]
+    ),
+)
+def test_equal_seeds_give_equal_traces_in_processes_with_other_hash_seeds(name: str, backend: str) -> None:
+    """One of the processes never collects garbage, so finalizers must not affect the trace either."""
     running = [
         subprocess.Popen(
-            [sys.executable, "-c", f"import gc; gc.{collector}()\n{REPLAY}"],
+            [sys.executable, "-c", f"import gc; gc.{collector}()\n{REPLAY}", name, backend],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             stdout=subprocess.PIPE,
             text=True,
@@ -240,7 +272,7 @@ def test_equal_seeds_give_equal_traces_in_processes_with_other_hash_seeds() -> N
 
     assert [process.returncode for process in running] == [0, 0]
     assert len(printed) == 1
-    assert len(printed.pop().split()) == len(TREES) - 2
+    assert printed.pop().strip()
 
 
 def test_a_broken_promise_is_reported_with_all_it_takes_to_see_it_again() -> None:
@@ -316,11 +348,3 @@ def test_drawn_trees_name_each_brick_once(tree: Tree) -> None:
     names = list(tree.bricks())
 
     assert len(names) == len(set(names)) >= 2
-
-
-@pytest.mark.soak
-@both_backends
-@pytest.mark.parametrize("tree", FOR_LONG.values(), ids=FOR_LONG.keys())
-def test_many_seeds(tree: Tree, backend: str) -> None:
-    for seed in range(1000, 1300):
-        assert_or_shrink(drawn(tree, seed, backend, count=10))

@@ -246,11 +246,10 @@ def said(found: list[str]) -> str:
 
 
 @needs_root
-@pytest.mark.parametrize("brick", BRICKS)
-async def test_a_brick_decides_as_the_kernel_does(table: Table, brick: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("brick", "count"), [("memory", CASES), ("posix-xattr", 350), ("posix-sidecar", 350)])
+async def test_a_brick_decides_as_the_kernel_does(table: Table, brick: str, count: int, tmp_path: Path) -> None:
     drawn, verdicts = table
-    tried_here = len(drawn) if brick == "memory" else len(drawn) // 2
-    found = await differences(BRICKS[brick](tmp_path), drawn[:tried_here], verdicts[:tried_here])
+    found = await differences(BRICKS[brick](tmp_path), drawn[:count], verdicts[:count])
     assert not found, said(found)
 
 

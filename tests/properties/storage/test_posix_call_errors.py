@@ -11,9 +11,10 @@ import errno
 import os
 import stat
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -21,10 +22,10 @@ import anyio
 import pytest
 
 from tests.proofs.power_loss.failing_disk import SHORT, FailingDisk
+from tests.support.cases import soak_except
 from tests.support.storage.bricks import MODES, running
 from tests.support.storage.posix_cases import CASES, Case, World, at
-from tests.support.storage.sick import until
-from tests.turns import by_turns
+from tests.support.waiting import until
 from volgraph.graph import (
     ROOT_GFID,
     Call,
@@ -175,7 +176,7 @@ async def answer_of(one: Case, w: World) -> OSError | None:
     return None
 
 
-async def read_failures(directory: Path, mode: str, one: Case, codes: Callable[[int], int]) -> list[str]:
+async def read_failures(directory: Path, mode: str, one: Case, code: int) -> list[str]:
     """Fail each call of a fop that changes nothing, all on one brick."""
     disk, seams = FailingDisk(), Seams()
     seams.blocking.disk = disk
@@ -185,7 +186,7 @@ async def read_failures(directory: Path, mode: str, one: Case, codes: Callable[[
         await w.fill()
         for number in range(CALLS_MAX):
             hand.brick.brick._gfids.clear()
-            await tried(w, one, number, codes(number))
+            await tried(w, one, number, code)
             if not disk.failed:
                 break
             failed.append(disk.failed)
@@ -196,16 +197,16 @@ async def read_failures(directory: Path, mode: str, one: Case, codes: Callable[[
     return failed
 
 
-async def failures(directory: Path, mode: str, one: Case, codes: Callable[[int], int], done: bool = False) -> list[str]:
+async def failures(directory: Path, mode: str, one: Case, code: int, done: bool = False) -> list[str]:
     """Fail every call of a fop in turn; return their names."""
     if one.effect is None:
-        return await read_failures(directory, mode, one, codes)
+        return await read_failures(directory, mode, one, code)
     failed: list[str] = []
     for number in range(CALLS_MAX):
         try:
-            name = await one_failure(directory / str(number), mode, one, number, codes(number), done)
+            name = await one_failure(directory / str(number), mode, one, number, code, done)
         except BaseException as error:
-            error.add_note(f"call number {number}, {os.strerror(codes(number))}")
+            error.add_note(f"call number {number}, {os.strerror(code)}")
             raise
         if not name:
             return failed
@@ -217,38 +218,45 @@ CHANGING = [name for name, one in CASES.items() if one.effect is not None]
 READING = [name for name, one in CASES.items() if one.effect is None]
 
 
-@pytest.mark.parametrize(("name", "mode"), by_turns([*CHANGING, *READING], MODES))
-def test_a_call_that_fails_leaves_nothing_half_done(folder: Path, mode: str, name: str) -> None:
-    """Each call fails with one of the errors that disks give, the next call with the next error."""
-    assert anyio.run(failures, folder, mode, CASES[name], lambda number: CODES[number % len(CODES)])
+EACH_KIND = ["create", "mkdir", "unlink", "rename over a file", "writev", "setxattr", "xattrop"]
+NATIVE = MODES[0]
+"""`xattr`, or `sidecar` for a user who may not set `trusted.*`."""
 
 
-@pytest.mark.parametrize(("name", "mode"), by_turns(CHANGING, MODES[::-1]))
+@pytest.mark.parametrize(
+    ("name", "mode", "code"),
+    soak_except(
+        product(CASES, MODES, CODES),
+        ci=[
+            *product(READING, MODES, [errno.EIO]),
+            *product(CHANGING, [NATIVE], [errno.EIO]),
+            *product(EACH_KIND, ["sidecar"], [errno.ENOSPC]),
+            *product(["mknod", "rename of a directory"], ["sidecar"], [errno.EDQUOT]),
+        ],
+    ),
+)
+def test_a_call_that_fails_leaves_nothing_half_done(folder: Path, mode: str, name: str, code: int) -> None:
+    assert anyio.run(failures, folder, mode, CASES[name], code)
+
+
+@pytest.mark.parametrize(
+    ("name", "mode"),
+    soak_except(
+        product(CHANGING, MODES),
+        ci=[
+            *product(EACH_KIND, [NATIVE]),
+            *product(CHANGING, ["sidecar"]),
+        ],
+    ),
+)
 def test_a_call_that_is_done_and_says_it_failed_leaves_nothing_half_done(folder: Path, mode: str, name: str) -> None:
-    """Each with the kind of metadata that had no turn above."""
-    assert anyio.run(failures, folder, mode, CASES[name], lambda _: errno.EIO, True)
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("code", CODES)
-@pytest.mark.parametrize("mode", MODES)
-def test_every_call_fails_with_every_error(
-    folder: Path, mode: str, code: int, record_property: Callable[[str, object], None]
-) -> None:
-    failed = 0
-    for number, (name, one) in enumerate(CASES.items()):
-        (folder / str(number)).mkdir()
-        calls = anyio.run(failures, folder / str(number), mode, one, lambda _: code)
-        assert calls, name
-        failed += len(calls)
-    told = f"{mode}, {errno.errorcode[code]}: {failed} calls of {len(CASES)} fops failed, nothing left half done"
-    record_property("failing calls", told)
+    assert anyio.run(failures, folder, mode, CASES[name], errno.EIO, True)
 
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("name", ["readv", "readv anonymous", "writev", "rchecksum", "copy_file_range"])
 def test_a_call_that_comes_short_does_not_show(folder: Path, mode: str, name: str) -> None:
-    anyio.run(failures, folder, mode, CASES[name], lambda _: SHORT)
+    anyio.run(failures, folder, mode, CASES[name], SHORT)
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -284,16 +292,26 @@ def test_an_undo_left_out_is_found(folder: Path, monkeypatch: pytest.MonkeyPatch
     for name in ("create", "mknod", "symlink"):
         (folder / name).mkdir()
         with pytest.raises((AssertionError, OSError)):
-            anyio.run(failures, folder / name, MODES[0], CASES[name], lambda _: errno.EIO)
+            anyio.run(failures, folder / name, MODES[0], CASES[name], errno.EIO)
 
 
 # --- the start --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("done", "mode"), by_turns([False, True], MODES))
-@pytest.mark.parametrize("used", [False, True], ids=["new brick", "used brick"])
+@pytest.mark.parametrize(
+    ("used", "done", "mode", "code"),
+    soak_except(
+        product([False, True], [False, True], MODES, [errno.EIO, errno.EROFS, errno.ENOSPC]),
+        ci=[
+            (False, False, NATIVE, errno.ENOSPC),
+            (False, True, "sidecar", errno.EIO),
+            (True, False, NATIVE, errno.EROFS),
+            (True, True, "sidecar", errno.EIO),
+        ],
+    ),
+)
 def test_a_call_that_fails_at_the_start_names_the_brick_and_leaves_it_startable(
-    folder: Path, mode: str, done: bool, used: bool
+    folder: Path, mode: str, done: bool, used: bool, code: int
 ) -> None:
     """A brick alone fails to start. Below a cluster it is a child that is down, if the error is one that a disk
     gives."""
@@ -307,7 +325,6 @@ def test_a_call_that_fails_at_the_start_names_the_brick_and_leaves_it_startable(
                 async with running(directory, mode, io_mode="inline") as hand:
                     w = World(hand.brick, directory, FailingDisk())
                     await w.fill()
-            code = (errno.EIO, errno.EROFS, errno.ENOSPC)[number % 3]
             name = await failed_start(directory, mode, number, code, done)
             async with running(directory, mode, io_mode="inline") as hand:
                 w = World(hand.brick, directory, FailingDisk())

@@ -13,9 +13,11 @@ import pytest
 from tests.proofs.power_loss.killed import kill_rounds
 from tests.proofs.power_loss.session import Session, gfid_of, opened
 from tests.proofs.power_loss.states import scratch_folder
+from tests.support.cases import soak
 from tests.support.storage.bricks import Hand, fails, in_both_modes, running
-from tests.support.storage.crashes import Watched, killed, seams_on, until
+from tests.support.storage.crashes import Watched, killed, seams_on
 from tests.support.storage.ordinary_user import IN_MEMORY, in_a_process_of_its_own, users_folder
+from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, Xdata
 from volgraph.graph.disk import Disk
 from volgraph.graph.keys import ITSELF_KEY
@@ -37,20 +39,12 @@ def scratch() -> Iterator[str]:
 
 
 @in_both_modes
-def test_a_process_that_is_killed_leaves_each_fop_done_or_undone(mode: str, scratch: str) -> None:
-    report = kill_rounds(mode, scratch, seed=1, seconds=5)
-    print(f"killed [{mode}]: {report}")
-    assert not report.violations, "\n".join(map(str, report.violations))
-    assert report.distinct, "no round came to its end"
-
-
-@pytest.mark.soak
-@in_both_modes
-def test_a_process_is_killed_many_times(
-    mode: str, scratch: str, record_property: Callable[[str, object], None]
+@pytest.mark.parametrize(("kills", "seed"), [(20, 1), soak(500, None)])
+def test_a_process_that_is_killed_leaves_each_fop_done_or_undone(
+    mode: str, kills: int, seed: int | None, scratch: str, record_property: Callable[[str, object], None]
 ) -> None:
-    seed = int.from_bytes(os.urandom(4), "big")
-    report = kill_rounds(mode, scratch, seed, seconds=120)
+    seed = seed or int.from_bytes(os.urandom(4), "big")
+    report = kill_rounds(mode, scratch, seed, kills)
     record_property("killed bricks", f"{mode}, seed {seed}: {report}")
     assert not report.violations, "\n".join(map(str, report.violations))
 

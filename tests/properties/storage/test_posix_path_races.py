@@ -19,10 +19,10 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.cases import soak, soak_except
 from tests.support.storage.bricks import AS_ROOT, MODES, Hand, running
 from tests.support.storage.canary import CANARY, DANCES, EXCHANGES, exchange, make_canary, picture, swapping
 from tests.support.storage.ordinary_user import IN_MEMORY, users_folder
-from tests.turns import by_turns
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, NewAttributes, Seams, XattropKind
 from volgraph.graph.disk import Disk
 from volgraph.graph.pool import Pool
@@ -232,7 +232,17 @@ async def _do(tree: Tree, action: Action, disk: Interfering, at: int, back: bool
         disk.swap = None
 
 
-@pytest.mark.parametrize(("action", "mode"), by_turns(ACTIONS, MODES))
+WITH_A_SIDECAR = ["lookup", "create", "list", "setxattr by name", "xattrop by name", "unlink", "rename a directory"]
+"""CI runs these with a sidecar, and the other actions with `trusted.*` where that is allowed."""
+
+
+@pytest.mark.parametrize(
+    ("action", "mode"),
+    soak_except(
+        itertools.product(ACTIONS, MODES),
+        ci=[(action, "sidecar" if action in WITH_A_SIDECAR else MODES[0]) for action in ACTIONS],
+    ),
+)
 def test_no_swap_before_any_system_call_leads_out(action: str, mode: str) -> None:
     with users_folder(IN_MEMORY) as folder:
         assert anyio.run(betrayals, folder, mode, action, Interfering()) == []
@@ -245,9 +255,6 @@ def test_a_brick_that_opens_symlinks_is_found_out(action: str) -> None:
 
 
 # --- programs that swap, and a brick that writes ---------------------------------------------------------------------
-
-SECONDS = 4.0
-SECONDS_OF_A_SOAK = 120.0
 
 
 @attrs.define
@@ -312,7 +319,7 @@ async def _awaited(fop: Callable[..., Awaitable[Any]], *args: Any) -> Any:
     return await fop(*args)
 
 
-async def race(folder: Path, seconds: float) -> tuple[Race, list[str]]:
+async def race(folder: Path, attempts: int) -> tuple[Race, list[str]]:
     canary = make_canary(folder)
     before = picture(canary)
     brick = folder / "brick"
@@ -333,35 +340,24 @@ async def race(folder: Path, seconds: float) -> tuple[Race, list[str]]:
             swapping(EXCHANGES, one, brick / "d1.link", files / "f", files / "f.link") as exchanged,
             swapping(DANCES, two, brick / "d2.link", more / "g", more / "f.link") as danced,
         ):
-            with anyio.move_on_after(seconds):
-                while not run.betrayed:
-                    for name in directories:
-                        await run.write(name)
-                        await run.write_by_gfid(vol._caller.call, name.encode())
-                    await run.swap_by_fops("d3", "d3.link")
+            while not run.betrayed and run.done + run.refused < attempts:
+                for name in directories:
+                    await run.write(name)
+                    await run.write_by_gfid(vol._caller.call, name.encode())
+                await run.swap_by_fops("d3", "d3.link")
     wrong = run.betrayed if picture(canary) == before else [*run.betrayed, "the canary has changed"]
     assert min(*exchanged, *danced) > 100
     return run, wrong
 
 
-def raced(seconds: float, folder: Path, backend: str) -> str:
-    run, wrong = anyio.run(race, folder, seconds, backend=backend)
+@pytest.mark.skipif(sys.platform != "linux", reason="needs renameat2")
+@pytest.mark.parametrize(("attempts", "backend"), [(2000, "asyncio"), soak(30_000, "asyncio"), soak(30_000, "trio")])
+def test_programs_that_swap_directories_and_symlinks_lead_no_brick_out(
+    attempts: int, backend: str, tmp_path: Path, record_property: Any
+) -> None:
+    run, wrong = anyio.run(race, tmp_path, attempts, backend=backend)
+
+    record_property("path races", f"{backend}: {run.done} fops done, {run.refused} refused")
     assert wrong == []
     assert run.done > 100
     assert run.refused > 10
-    return f"{run.done} fops done, {run.refused} refused"
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="needs renameat2")
-def test_programs_that_swap_directories_and_symlinks_lead_no_brick_out(tmp_path: Path, record_property: Any) -> None:
-    told = raced(SECONDS, tmp_path, "asyncio")
-
-    record_property("path races", f"{SECONDS:g} s: {told}")
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("backend", ["asyncio", "trio"])
-def test_programs_that_swap_lead_no_brick_out_for_long(tmp_path: Path, backend: str, record_property: Any) -> None:
-    told = raced(SECONDS_OF_A_SOAK, tmp_path, backend)
-
-    record_property("path races", f"{SECONDS_OF_A_SOAK:g} s, {backend}: {told}")

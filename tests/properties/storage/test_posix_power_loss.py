@@ -10,6 +10,7 @@ import pytest
 from tests.proofs.power_loss.mutants import MUTANTS, Mutant, hunt
 from tests.proofs.power_loss.states import Report, explore, scratch_folder
 from tests.proofs.power_loss.workloads import recordings, starts, words
+from tests.support.cases import soak
 from tests.support.storage.bricks import MODES, in_both_modes
 from tests.support.storage.ordinary_user import IN_MEMORY, in_a_process_of_its_own, users_folder
 from volgraph.testing.disks.model import ROOT, Born, Image, Log
@@ -40,12 +41,28 @@ def test_every_fop_alone_is_whole_or_lost_and_what_was_synced_is_there(
 
 
 @in_both_modes
-def test_fops_in_pairs_are_whole_or_lost_and_what_was_synced_is_there(
-    mode: str, scratch: str, record_property: Say
+@pytest.mark.parametrize(
+    ("length", "drawn", "seed", "limits"),
+    [
+        pytest.param(2, 30, SEED, {"most": 12}, id="30 pairs"),
+        soak(2, None, SEED, {"most": 40, "mendings": 3}, id="all pairs"),
+        soak(3, 1000, None, {"most": 40, "mendings": 3}, id="1000 triples"),
+    ],
+)
+def test_sequences_of_fops_are_whole_or_lost_and_what_was_synced_is_there(
+    mode: str,
+    length: int,
+    drawn: int | None,
+    seed: int | None,
+    limits: dict[str, int],
+    scratch: str,
+    record_property: Say,
 ) -> None:
-    """A part of all pairs, which `make soak` tries: other ones with each kind of metadata."""
-    chosen = random.Random(f"{SEED}, {mode}").sample(list(words(2)), 30)
-    show(record_property, "pairs", mode, explore(recordings(mode, scratch, chosen), scratch, SEED, most=12))
+    seed = seed or random.SystemRandom().randrange(1 << 32)
+    every = list(words(length))
+    chosen = random.Random(f"{seed}, {mode}").sample(every, drawn) if drawn else every
+    report = explore(recordings(mode, scratch, chosen), scratch, seed, **limits)
+    show(record_property, f"{len(chosen)} sequences of {length} fops, seed {seed}", mode, report)
 
 
 @in_both_modes
@@ -67,30 +84,6 @@ def test_an_ordinary_users_brick_keeps_what_was_promised_too() -> None:
         said = in_a_process_of_its_own(judged)
     print(f"power loss, ordinary user: {said}")
     assert said.count(" 0 violations") == 2, said
-
-
-@pytest.mark.soak
-@in_both_modes
-def test_every_pair_of_fops_keeps_its_promises(mode: str, scratch: str, record_property: Say) -> None:
-    show(
-        record_property,
-        "all pairs",
-        mode,
-        explore(recordings(mode, scratch, words(2)), scratch, SEED, most=40, mendings=3),
-    )
-
-
-@pytest.mark.soak
-@in_both_modes
-def test_many_triples_of_fops_keep_their_promises(mode: str, scratch: str, record_property: Say) -> None:
-    seed = random.SystemRandom().randrange(1 << 32)
-    chosen = random.Random(seed).sample(list(words(3)), 1000)
-    show(
-        record_property,
-        f"triples, seed {seed}",
-        mode,
-        explore(recordings(mode, scratch, chosen), scratch, seed, most=40, mendings=3),
-    )
 
 
 # --- the mutants ------------------------------------------------------------------------------------------------------

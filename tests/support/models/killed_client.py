@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Any
 
 import attrs
 
-from volgraph.graph import Translator, fail
+from volgraph.graph import FOPS, Translator, fail
 
 
 @attrs.define
@@ -14,6 +15,8 @@ class Life:
     """Of a process: after so many fops it reaches no disk any more."""
 
     left: int | None = None
+    counted: Container[str] = FOPS
+    """The fops that count against `left`. Once it is used up, every fop fails."""
 
 
 @attrs.define(eq=False)
@@ -24,7 +27,8 @@ class Mortal(Translator):
 
     def relay(self, fop: Any, *args: Any, **kwargs: Any) -> Any:
         if self.life.left is not None:
-            self.life.left -= 1
+            if self.life.left <= 0 or fop.__name__ in self.life.counted:
+                self.life.left -= 1
             if self.life.left < 0:
                 raise fail(107, self.name)
         return super().relay(fop, *args, **kwargs)

@@ -7,17 +7,21 @@ from typing import Any
 import pytest
 
 from tests.proofs.mutants.hunts import impatient
-from tests.proofs.operations_attributes import CHANGES_OF_ATTRIBUTES
-from tests.turns import by_turns
+from tests.proofs.operations_attributes import CHANGES_OF_ATTRIBUTES, SETATTR
+from tests.support.cases import soak_except
 from volgraph.testing.sweeping.fated import OK, REPLY_LOST, REQUEST_LOST, Fate, Phase
 from volgraph.testing.sweeping.invariants import INVARIANTS, Majority, any_child
-from volgraph.testing.sweeping.operations import CHANGES_OF_CONTENTS, Operation
-from volgraph.testing.sweeping.operations_names import (
-    CHANGES_OF_NAMES,
-)
+from volgraph.testing.sweeping.operations import CHANGES_OF_CONTENTS, WRITEV, Operation
+from volgraph.testing.sweeping.operations_names import CHANGES_OF_NAMES, CREATE, MKDIR, RENAMES_WITHIN, UNLINK
 from volgraph.testing.sweeping.sweep import EVERYWHERE, LATE_TOO, SweepReport, sweep
 
 CHANGES = (*CHANGES_OF_CONTENTS, *CHANGES_OF_ATTRIBUTES, *CHANGES_OF_NAMES)
+ONE_TRANSACTION = tuple(change for change in CHANGES if not change.twice)
+TWO_TRANSACTIONS = tuple(change for change in CHANGES if change.twice)
+"""These have far more schedules, so the deepest sweeps allow them fewer faults."""
+REPLACE = RENAMES_WITHIN[1]
+EACH_KIND = (WRITEV, SETATTR, CREATE, UNLINK, REPLACE, MKDIR)
+"""One change of each kind: data, metadata, create, unlink, rename and directory."""
 WITHOUT_STRICT_READS = tuple(name for name in INVARIANTS if name != "I03")
 """While an answer is owed, a change that failed may be seen by one client and not by the next: only with strict reads
 what was read once is never unread."""
@@ -25,18 +29,28 @@ AN_UNLOCK_IS_NEVER_REFUSED = {**EVERYWHERE, Phase.UNLOCK: (OK, REQUEST_LOST, REP
 """The lock would stay, and what another level locks next would wait for it for ever."""
 
 
-def of(operations: Sequence[Operation]) -> pytest.MarkDecorator:
-    return pytest.mark.parametrize("operation", operations, ids=name_of)
+Budgets = Mapping[int | None, Sequence[Operation]]
+Verify = Callable[[SweepReport], None]
+
+
+def named(*names: str) -> tuple[Operation, ...]:
+    """Return the `CHANGES` that have these names."""
+    by_name = {change.name: change for change in CHANGES}
+    return tuple(by_name[name] for name in names)
 
 
 def name_of(parameter: object) -> str:
     return getattr(parameter, "name", str(parameter))
 
 
-def a_part_of(operations: Sequence[Operation], parts: int) -> pytest.MarkDecorator:
-    """`make test` runs one part of each sweep, and of the next operation the next part; `make soak` runs the others."""
-    turns = by_turns(operations, [(part, parts) for part in range(parts)])
-    return pytest.mark.parametrize(("operation", "part"), turns, ids=name_of)
+def sweeps(budget: str, *, ci: Budgets, soak: Budgets) -> pytest.MarkDecorator:
+    """Parametrize a test by `operation` and by the argument named `budget`, such as `faults_max` or `drawn`.
+
+    `ci` and `soak` map each value of that argument to the operations that are swept with it. `make soak` runs both.
+    """
+    in_ci, in_soak = ([(each, value) for value in tier for each in tier[value]] for tier in (ci, soak))
+    cases = soak_except([*in_ci, *(case for case in in_soak if case not in in_ci)], ci=in_ci)
+    return pytest.mark.parametrize(("operation", budget), cases, ids=name_of)
 
 
 def nothing_broken(report: SweepReport) -> None:
@@ -44,20 +58,6 @@ def nothing_broken(report: SweepReport) -> None:
 
     assert not report.violations, str(report)
     assert report.acked > 0
-
-
-Bears = Callable[[SweepReport], None]
-
-
-@pytest.fixture
-def bears(request: pytest.FixtureRequest, record_property: Callable[[str, object], None]) -> Bears:
-    """Nothing is broken, and the counts are told at the end of the run."""
-
-    def bears(report: SweepReport) -> None:
-        nothing_broken(report)
-        record_property(request.node.originalname, report.counts)
-
-    return bears
 
 
 def late(

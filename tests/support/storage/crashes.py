@@ -9,6 +9,7 @@ from typing import Any
 import anyio
 import anyio.lowlevel
 
+from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Seams
 from volgraph.graph.disk import Disk
 from volgraph.graph.pool import Pool
@@ -53,6 +54,6 @@ def killed(directory: Path) -> None:
 
 
 async def until(true: Callable[[], bool]) -> None:
-    with anyio.fail_after(20):
+    with anyio.fail_after(HANG_SECONDS):
         while not true():  # noqa: ASYNC110 (the brick sends no event for it)
             await anyio.sleep(0.001)
