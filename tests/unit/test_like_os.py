@@ -223,6 +223,8 @@ class Directory:
         if name == "write_bytes":
             with open(placed[0], "wb", buffering=0) as file:
                 return file.write(placed[1])
+        if name == "link":  # as link(2), which Python uses by default only before 3.14
+            return os.link(*placed, follow_symlinks=False)
         answer = getattr(os, name)(*placed)
         return os.fsdecode(answer) if name == "readlink" else answer
 

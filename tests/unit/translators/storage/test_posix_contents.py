@@ -138,7 +138,7 @@ async def test_a_read_that_would_wait_goes_to_the_blocking_seam(tmp_path: Path, 
         """Nothing is in the page cache."""
 
         def preadv(self, fd: int, buffers: Any, offset: int, flags: int = 0) -> int:
-            assert flags == os.RWF_NOWAIT
+            assert flags == getattr(os, "RWF_NOWAIT", 0)  # some builds of Python lack it
             raise BlockingIOError(errno.EAGAIN, "not cached")
 
     seams = Seams()

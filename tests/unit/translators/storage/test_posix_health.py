@@ -169,7 +169,7 @@ async def test_an_fsync_that_hangs_is_answered_when_the_brick_goes_down(tmp_path
     async with running(tmp_path, "auto", seams, io_mode="inline", health_check_timeout=TIMEOUT, **OFTEN) as hand:
         fd = await hand.opened(await hand.file(b"f"))
         came: list[object] = []
-        async with timing_out(disk, "fsync", "fdatasync", calls=2):
+        async with timing_out(disk, "fsync", "fdatasync", calls=4 + 1):  # the threads, and the check
             answers = [hand.brick.fsync(Call(), fd) for _ in range(6)]
             with anyio.fail_after(SECONDS):
                 came = await outcomes(answers)

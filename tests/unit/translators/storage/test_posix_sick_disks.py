@@ -46,6 +46,8 @@ from volgraph.translators.storage.posix.worker import SECOND_LOOK
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
 
+_WORKER: dict[str, Any] = {"io_mode": "worker", "io_timeout": TIMEOUT, "health_check_interval": 0}
+
 
 # --- a disk that hangs ------------------------------------------------------------------------------------------------
 
@@ -54,7 +56,7 @@ async def test_a_mirror_goes_on_when_one_disk_hangs_and_heals_it_when_it_is_back
     for name in ("sick", "well", "other"):
         (tmp_path / name).mkdir()
     disk = HangingDisk(tmp_path / "sick")
-    sick = Posix("sick", directory=str(tmp_path / "sick"), io_mode="worker", io_timeout=TIMEOUT)
+    sick = Posix("sick", directory=str(tmp_path / "sick"), **_WORKER)
     well = Posix("well", directory=str(tmp_path / "well"))
     other = Posix("other", directory=str(tmp_path / "other"))
     async with (
@@ -83,7 +85,7 @@ async def test_a_mirror_goes_on_when_one_disk_hangs_and_heals_it_when_it_is_back
 
 async def test_whatever_waits_is_answered_and_what_has_not_begun_is_never_done(tmp_path: Path) -> None:
     disk = HangingDisk(tmp_path)
-    async with running(tmp_path, "auto", seams_with(disk), io_mode="worker", io_timeout=TIMEOUT) as hand:
+    async with running(tmp_path, "auto", seams_with(disk), **_WORKER) as hand:
         brick = hand.brick
         fd = await hand.opened(await hand.file(b"f", b"----"))
         came: list[object] = []
@@ -100,7 +102,7 @@ async def test_whatever_waits_is_answered_and_what_has_not_begun_is_never_done(t
 @pytest.mark.both_loops
 async def test_what_was_open_stays_open_and_locks_are_forgotten(tmp_path: Path) -> None:
     disk = HangingDisk(tmp_path)
-    async with running(tmp_path, "auto", seams_with(disk), io_mode="worker", io_timeout=TIMEOUT) as hand:
+    async with running(tmp_path, "auto", seams_with(disk), **_WORKER) as hand:
         brick = hand.brick
         gfid = await hand.file(b"f", b"data")
         fd = await hand.opened(gfid)
@@ -178,9 +180,6 @@ async def test_a_long_queue_of_short_calls_is_no_hang(tmp_path: Path) -> None:
         assert hand.brick.health == "up"
 
 
-_WORKER: dict[str, Any] = {"io_mode": "worker", "io_timeout": TIMEOUT, "health_check_interval": 0}
-
-
 async def test_an_fd_that_nobody_waits_for_is_closed_all_the_same(tmp_path: Path) -> None:
     """A caller that gives up an open releases the fd. The open that is still running must not leave it behind."""
     disk = HangingDisk(tmp_path)
@@ -203,7 +202,7 @@ async def test_a_brick_that_hangs_at_the_start_is_a_child_that_is_down_and_comes
     for name in ("sick", "well"):
         (tmp_path / name).mkdir()
     disk = HangingDisk(tmp_path / "sick")
-    sick = Posix("sick", directory=str(tmp_path / "sick"), io_mode="worker", io_timeout=TIMEOUT)
+    sick = Posix("sick", directory=str(tmp_path / "sick"), **_WORKER)
     well = Posix("well", directory=str(tmp_path / "well"))
     async with timing_out(disk), Graph(Afr("mirror", [sick, well]), seams_with(disk)):
         reason = sick.down_reason
@@ -220,7 +219,7 @@ async def test_a_lone_brick_that_hangs_fails_the_start_and_its_directory_is_give
     disk = HangingDisk(tmp_path)
     async with timing_out(disk):
         with pytest.raises(OSError, match="io-timeout") as caught:
-            async with running(tmp_path, "auto", seams_with(disk), io_mode="worker", io_timeout=TIMEOUT):
+            async with running(tmp_path, "auto", seams_with(disk), **_WORKER):
                 pass
     assert caught.value.errno == errno.ENOTCONN
     await _threads_end()
@@ -233,7 +232,7 @@ async def test_a_brick_that_hangs_stops_at_once_and_is_given_back_once_it_goes_o
     with disk.hanging("fsync"):
         async with running(tmp_path, "auto", Seams(), io_mode="inline"):
             pass  # the owner file is there now, and nothing else will hang at the start
-    async with running(tmp_path, "auto", seams_with(disk), io_mode="worker", io_timeout=TIMEOUT) as hand:
+    async with running(tmp_path, "auto", seams_with(disk), **_WORKER) as hand:
         fd = await hand.opened(await hand.file(b"f", b"data"))
         came: list[object] = []
         hanging = disk.hanging()
