@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.commands import VOLGRAPH
 from volgraph.command import main
 
 SERVED = """
@@ -42,7 +43,6 @@ volume mirror
   subvolumes near far
 end-volume
 """
-COMMAND = [sys.executable, "-m", "volgraph"]
 
 
 class Served:
@@ -59,7 +59,7 @@ class Served:
 
     def start(self) -> str:
         self.process = subprocess.Popen(
-            [*COMMAND, "serve", *self.settings, "served.vol"], cwd=self.folder, stdout=subprocess.PIPE, text=True
+            [*VOLGRAPH, "serve", *self.settings, "served.vol"], cwd=self.folder, stdout=subprocess.PIPE, text=True
         )
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
@@ -104,7 +104,7 @@ def test_serve_tells_once_what_check_warns_of(tmp_path: Path) -> None:
         "volume m\n  type storage/memory\nend-volume\nvolume server\n  type protocol/server\n  option listen-port 0\n"
         "  option auth.login.m.allow anna\n  option auth.login.ana.password secret\n  subvolumes m\nend-volume\n"
     )
-    command = [*COMMAND, "serve", "s.vol"]
+    command = [*VOLGRAPH, "serve", "s.vol"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         assert process.stdout.readline().startswith("serving m on ")
@@ -127,7 +127,7 @@ def test_a_port_that_is_taken_is_one_line(served: Served, tmp_path: Path) -> Non
     (tmp_path / "other").mkdir()
     (tmp_path / "other/far").mkdir()
     again = subprocess.run(
-        [*COMMAND, "serve", f"--set=dir={tmp_path}/other", f"--set=port={served.port}", "served.vol"],
+        [*VOLGRAPH, "serve", f"--set=dir={tmp_path}/other", f"--set=port={served.port}", "served.vol"],
         cwd=tmp_path,
         capture_output=True,
         text=True,
@@ -202,7 +202,7 @@ def test_a_reader_that_ends_early_causes_no_error(tmp_path: Path) -> None:
     (tmp_path / "brick/big").write_bytes(bytes(8 << 20))
     spec = tmp_path / "p.vol"
     spec.write_text(f"volume p\n  type storage/posix\n  option directory {tmp_path}/brick\nend-volume\n")
-    process = subprocess.Popen([*COMMAND, "cat", f"{spec}:/big"], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    process = subprocess.Popen([*VOLGRAPH, "cat", f"{spec}:/big"], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert process.stdout is not None
     process.stdout.read(10)
     process.stdout.close()
@@ -239,7 +239,7 @@ def test_names_are_printed_whatever_the_encoding_of_the_output(tmp_path: Path) -
         f"volume p\n  type storage/posix\n  option directory {tmp_path}/brick\nend-volume\n"
     )
     done = subprocess.run(
-        [*COMMAND, "ls", f"{tmp_path}/p.vol"], env={**os.environ, "PYTHONIOENCODING": "ascii"}, capture_output=True
+        [*VOLGRAPH, "ls", f"{tmp_path}/p.vol"], env={**os.environ, "PYTHONIOENCODING": "ascii"}, capture_output=True
     )
 
     assert (done.returncode, done.stderr) == (0, b"")
@@ -252,7 +252,7 @@ def test_an_interrupt_has_status_130_and_no_traceback(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as mute:
         settings = [f"--set=dir={tmp_path}", f"--set=port={mute.getsockname()[1]}"]
         process = subprocess.Popen(
-            [*COMMAND, "ls", "--wait", "60", *settings, "m.vol"], cwd=tmp_path, stderr=subprocess.PIPE, text=True
+            [*VOLGRAPH, "ls", "--wait", "60", *settings, "m.vol"], cwd=tmp_path, stderr=subprocess.PIPE, text=True
         )
         caller, _ = mute.accept()  # now the client waits, and no answer comes
         with caller:
@@ -265,7 +265,7 @@ def test_an_interrupt_has_status_130_and_no_traceback(tmp_path: Path) -> None:
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
 def test_a_demo_that_is_told_to_end_leaves_no_process_and_no_folder(tmp_path: Path, number: int) -> None:
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
-    demo = subprocess.Popen([*COMMAND, "demo"], env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    demo = subprocess.Popen([*VOLGRAPH, "demo"], env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert demo.stdout is not None
     while not (line := demo.stdout.readline()).startswith(b"   process "):
         assert line
@@ -281,7 +281,7 @@ def test_a_demo_that_is_told_to_end_leaves_no_process_and_no_folder(tmp_path: Pa
 
 def test_the_demo_keeps_its_promises_and_leaves_nothing_behind(tmp_path: Path) -> None:
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
-    demo = subprocess.run([*COMMAND, "demo", "--files", "60"], env=environment, capture_output=True, text=True)
+    demo = subprocess.run([*VOLGRAPH, "demo", "--files", "60"], env=environment, capture_output=True, text=True)
 
     assert demo.returncode == 0, demo.stdout + demo.stderr
     assert demo.stdout.splitlines()[-1].startswith("All checks passed.")
@@ -295,7 +295,7 @@ def test_the_demo_keeps_its_promises_and_leaves_nothing_behind(tmp_path: Path) -
 
 
 @contextmanager
-def tree_demo(directory: Path, command: list[str] = COMMAND) -> Iterator[subprocess.Popen[str]]:
+def tree_demo(directory: Path, command: list[str] = VOLGRAPH) -> Iterator[subprocess.Popen[str]]:
     """Run the demo in a process group of its own. Afterwards, assert that it has left no process and no file."""
     with subprocess.Popen(
         [*command, "demo", "--tree", "--files", "50"],
@@ -362,7 +362,7 @@ def test_a_command_that_works_without_a_copy_says_so_in_one_line(mirror_folder: 
     """An empty folder stands where the disk of `b` was mounted."""
 
     def run(*args: str) -> str:
-        done = subprocess.run([*COMMAND, *args, f"--set=dir={mirror_folder}"], capture_output=True, text=True)
+        done = subprocess.run([*VOLGRAPH, *args, f"--set=dir={mirror_folder}"], capture_output=True, text=True)
         assert done.returncode == 0
         return done.stderr
 
@@ -389,7 +389,7 @@ sys.exit(main(["status", "m.vol"]))
 """
 
 
-@pytest.mark.parametrize("module", ["argparse", "volgraph.commands", "volgraph.graph"])
+@pytest.mark.parametrize("module", ["argparse", "volgraph.commands", "volgraph.graph.types"])
 def test_ctrl_c_while_a_command_is_loaded_ends_it_quietly(module: str, tmp_path: Path) -> None:
     program = [sys.executable, "-c", INTERRUPTED_AT_IMPORT, module]
     done = subprocess.run(program, cwd=tmp_path, capture_output=True, text=True)

@@ -9,6 +9,7 @@ import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from benchmarks import tiers
 from tests.support.cases import soak
 from tests.support.commands import shell_environment
 from tests.support.paths import ROOT
+from tests.support.waiting import wait_until
 
 PAGE = (ROOT / "docs/trees.md").read_text()
 COMMANDS = "".join(re.findall(r"^```sh\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)).replace("\\\n", "").splitlines()
@@ -77,6 +79,14 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
                 os.killpg(job.pid, signal.SIGKILL)
 
 
+def shows(output: str, comment: str) -> bool:
+    return " ".join(comment.partition(";")[0].split()) in " ".join(output.split())
+
+
+def prints(shell: Shell, command: str, comment: str) -> bool:
+    return shows(shell.run(command), comment)
+
+
 def test_the_commands_do_what_their_comments_say(shell: Shell) -> None:
     checked = 0
     for command in COMMANDS:
@@ -85,8 +95,12 @@ def test_the_commands_do_what_their_comments_say(shell: Shell) -> None:
             assert [Path(line).parent.name for line in output.split()] == LEAVES
         elif comment.startswith("hello, "):
             assert output.split() == comment.split(", ")
-        elif comment.startswith(("healthy", "degraded", "healed")):
-            assert " ".join(comment.partition(";")[0].split()) in " ".join(output.split())
+        elif comment.startswith(("healthy", "degraded")):
+            # The servers may still be healing in the background, and `status` reports that first.
+            if not shows(output, comment):
+                wait_until(partial(prints, shell, command, comment), f"the output of {command}")
+        elif comment.startswith("healed"):
+            assert shows(output, comment)
         else:
             continue
         checked += 1
