@@ -138,7 +138,8 @@ class Watch(WatchedFolder):
             return
         with self._change(f"link {self._said(thing)} as {self._path(at)}", at[0], dst, room=True):
             real()
-            self.log.add({("name", *at): thing})
+            linked = self._at(dst, dst_dir_fd, follow_symlinks=False)  # newer Pythons follow a symlink at `src`
+            self.log.add({("name", *at): thing if linked is None else linked})
 
     def rename(self, src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int | None = None) -> None:
         self._rename("rename", src, dst, src_dir_fd, dst_dir_fd)
