@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, find, settings, strategies
 
 from volgraph.graph import redaction
 from volgraph.graph.disk import Disk
@@ -32,6 +32,7 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "dev"))
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
     """Exempt modules and collected tests from garbage collection, which would take a quarter of the collection time."""
+    find(strategies.none(), lambda _: True)  # creates a random generator, which would look unreferenced if frozen first
     gc.disable()
     try:
         return (yield)

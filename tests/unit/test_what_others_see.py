@@ -4,13 +4,13 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.attaching.scene import mirror
+from tests.support.attaching.scene import write_mirror_spec
 from volgraph.fsspec import VolumeFileSystem
 
 
 @pytest.fixture
 def spec(tmp_path):
-    return mirror(tmp_path)
+    return write_mirror_spec(tmp_path)
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.attaching.scene import STRANGER, Program, mirror, program
+from tests.support.attaching.scene import STRANGER, Program, program, write_mirror_spec
 from tests.support.commands import command
 from tests.support.gluster.glusterd import lives
 from tests.support.waiting import HANG_SECONDS, wait_until
@@ -29,7 +29,7 @@ def _no_keeper(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.fixture
 def spec(tmp_path: Path) -> str:
-    return mirror(tmp_path)
+    return write_mirror_spec(tmp_path)
 
 
 class Following:

@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 import volgraph
-from tests.support.attaching.scene import SPEC, Program, mirror, program
+from tests.support.attaching.scene import SPEC, Program, program, write_mirror_spec
 from tests.support.waiting import HANG_SECONDS
 from volgraph import HealItem, HealReport
 from volgraph.attaching import owners_process
@@ -25,7 +25,7 @@ SMALL_PARTS = "from volgraph.attaching import serving; serving.PART_BYTES = 7"
 
 @pytest.fixture
 def spec(tmp_path: Path) -> str:
-    spec = mirror(tmp_path)
+    spec = write_mirror_spec(tmp_path)
     silent = "  option self-heal-daemon off\n  subvolumes"  # so that there is something to heal
     (tmp_path / "mirror.vol").write_text(SPEC.replace("  subvolumes", silent))
     return spec

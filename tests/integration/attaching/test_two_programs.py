@@ -18,7 +18,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.attaching.scene import SPEC, STRANGER, Program, mirror, program
+from tests.support.attaching.scene import SPEC, STRANGER, Program, program, write_mirror_spec
 from tests.support.commands import command, command_process
 from tests.support.waiting import until, wait_until
 from volgraph.attaching import attached, door, taking
@@ -29,7 +29,7 @@ from volgraph.translators import Posix
 
 @pytest.fixture
 def spec(tmp_path: Path) -> str:
-    return mirror(tmp_path)
+    return write_mirror_spec(tmp_path)
 
 
 @pytest.fixture
@@ -309,7 +309,7 @@ def test_the_second_program_touches_no_brick(tmp_path: Path) -> None:
 
     The owner loads what serves others only now. On a busy machine that may take longer than `open` waits by itself.
     """
-    spec = mirror(tmp_path)
+    spec = write_mirror_spec(tmp_path)
     with program(spec):
         pass
     only_b = tmp_path / "b.vol"
@@ -388,7 +388,7 @@ def test_an_owner_that_does_not_answer_is_named_with_what_helps(
 
 
 def test_the_state_of_a_volume_that_is_down_is_told(tmp_path: Path) -> None:
-    spec = mirror(tmp_path)
+    spec = write_mirror_spec(tmp_path)
     (tmp_path / "mirror.vol").write_text(
         SPEC.replace("  subvolumes", "  option quorum-type fixed\n  option quorum-count 2\n  subvolumes")
     )
@@ -438,7 +438,7 @@ def test_an_owner_of_an_earlier_version_is_named_at_once(spec: str, owner: Progr
 
 def test_a_folder_with_a_long_path_has_a_door(tmp_path: Path) -> None:
     """The path of a socket has 107 bytes at most."""
-    spec = mirror(tmp_path / ("long" * 30))
+    spec = write_mirror_spec(tmp_path / ("long" * 30))
     with program(spec), volgraph.open_sync(spec) as vol:
         assert vol.read_bytes("/hello") == b"hello"
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 import volgraph
-from tests.support.attaching.scene import mirror
+from tests.support.attaching.scene import write_mirror_spec
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.healing.ejecting import eject
@@ -20,7 +20,7 @@ from volgraph.translators.cluster.afr.healing import keeping
 
 @pytest.fixture
 def spec(tmp_path):
-    spec = mirror(tmp_path)
+    spec = write_mirror_spec(tmp_path)
     with volgraph.open_sync(spec) as vol:
         vol.write_bytes("/file", b"start")
         vol.makedirs("/table/part")
@@ -331,7 +331,7 @@ class TestBelowAUnify:
 
     @pytest.fixture
     def spec(self, tmp_path):
-        spec = mirror(tmp_path)
+        spec = write_mirror_spec(tmp_path)
         (tmp_path / "names").mkdir()
         with open(spec, "a") as file:
             file.write("volume names\n type storage/posix\n option directory names\nend-volume\n")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.attaching.scene import mirror, program
+from tests.support.attaching.scene import program, write_mirror_spec
 from tests.support.commands import command
 from tests.support.mirrors import memory_mirror
 from tests.support.waiting import wait_until
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.anyio
 
 
 async def test_work_goes_on_and_the_disk_gets_what_it_missed(tmp_path: Path) -> None:
-    spec = mirror(tmp_path)
+    spec = write_mirror_spec(tmp_path)
     async with volgraph.open(spec) as vol:
         async with vol.open("/open", "wb") as file:
             await file.write(b"before, ")
@@ -62,14 +62,14 @@ async def test_only_a_disk_of_this_machine_can_be_ejected(tmp_path: Path) -> Non
 
 
 def test_the_command_says_once_that_the_copy_goes(tmp_path: Path) -> None:
-    told = command("eject", mirror(tmp_path), "b")
+    told = command("eject", write_mirror_spec(tmp_path), "b")
 
     assert (told.returncode, told.stderr) == (0, "")
     assert told.stdout.startswith("b may be unplugged now")
 
 
 def test_the_program_that_has_the_disks_lets_go_and_others_come_in_by_the_other_one(tmp_path: Path) -> None:
-    spec = mirror(tmp_path)
+    spec = write_mirror_spec(tmp_path)
     with program(spec) as owner, volgraph.open_sync(spec) as vol:
         told = command("eject", spec, "a")
         assert told.stdout.startswith("a may be unplugged now"), told
@@ -87,7 +87,7 @@ def test_the_program_that_has_the_disks_lets_go_and_others_come_in_by_the_other_
 
 
 def test_other_programs_are_told_why_a_file_of_a_pool_cannot_be_reached(tmp_path: Path) -> None:
-    spec = Path(mirror(tmp_path))
+    spec = Path(write_mirror_spec(tmp_path))
     (tmp_path / "names").mkdir()
     names = "volume names\n  type storage/posix\n  option directory names\nend-volume\n"
     spec.write_text(names + spec.read_text().replace("cluster/afr", "cluster/unify\n  option namespace names"))
@@ -101,7 +101,7 @@ def test_other_programs_are_told_why_a_file_of_a_pool_cannot_be_reached(tmp_path
 
 def test_a_disk_that_a_command_has_used_is_taken_back(tmp_path: Path) -> None:
     """With the other disk lost, no command reaches the program. It would go on without what they write."""
-    spec = mirror(tmp_path)
+    spec = write_mirror_spec(tmp_path)
     with program(spec) as owner:
         owner.tell("vol.write_bytes('/f', b'old')")
         assert command("eject", spec, "b").returncode == 0

@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from tests.support.cluster.bench import Bench, afr_of
-from tests.support.cluster.identity_bench import disks, mirror
+from tests.support.cluster.identity_bench import disks, mirror_of_stores
 from volgraph.graph import State, fail
 from volgraph.healing import accept, forget
 from volgraph.health import health_of
@@ -28,7 +28,7 @@ async def lose_the_only_whole_copy(bench: Bench) -> None:
 
 
 async def test_the_only_whole_copy_is_not_given_up_while_a_program_waits_for_it() -> None:
-    async with mirror(disks(2), self_heal_daemon=True) as bench:
+    async with mirror_of_stores(disks(2), self_heal_daemon=True) as bench:
         await lose_the_only_whole_copy(bench)
         left = await forget(bench.graph, "b0", anyway=False)
 
@@ -39,7 +39,7 @@ async def test_the_only_whole_copy_is_not_given_up_while_a_program_waits_for_it(
 
 
 async def test_a_program_knows_that_a_copy_misses_something_though_nothing_of_it_has_come() -> None:
-    async with mirror(disks(2), self_heal_daemon=True) as bench:
+    async with mirror_of_stores(disks(2), self_heal_daemon=True) as bench:
         await bench.write("f", b"old")
         bench.switches[1].turn(False)
         await bench.write("f", b"new")
@@ -54,9 +54,9 @@ async def test_a_program_knows_that_a_copy_misses_something_though_nothing_of_it
 
 async def test_a_mirror_below_its_quorum_is_looked_at_too() -> None:
     stores = disks(2)
-    async with mirror(stores, self_heal_daemon=True) as bench:
+    async with mirror_of_stores(stores, self_heal_daemon=True) as bench:
         await lose_the_only_whole_copy(bench)
-    async with mirror(stores, off=[0], quorum_type="fixed", quorum_count=2) as bench:
+    async with mirror_of_stores(stores, off=[0], quorum_type="fixed", quorum_count=2) as bench:
         assert afr_of(bench).state is State.DOWN
         left = await forget(bench.graph, "b0", anyway=False)
 
@@ -65,7 +65,7 @@ async def test_a_mirror_below_its_quorum_is_looked_at_too() -> None:
 
 async def test_a_refused_command_gives_nothing_up() -> None:
     """b2 is away, too, and would go on blaming b0. Until b0 is forgotten, nobody reads what b1 has."""
-    async with mirror(disks(3), self_heal_daemon=True, quorum_type="none") as bench:
+    async with mirror_of_stores(disks(3), self_heal_daemon=True, quorum_type="none") as bench:
         await bench.write("f", b"old")
         bench.switches[1].turn(False)
         bench.switches[2].turn(False)
@@ -79,7 +79,7 @@ async def test_a_refused_command_gives_nothing_up() -> None:
 
 
 async def test_a_new_disk_is_not_filled_by_mistake_from_a_copy_that_is_known_to_be_old() -> None:
-    async with mirror(disks(2), self_heal_daemon=True) as bench:
+    async with mirror_of_stores(disks(2), self_heal_daemon=True) as bench:
         await bench.write("f", b"old")
         bench.switches[1].turn(False)
         await bench.write("f", b"new")

@@ -4,12 +4,12 @@ import errno
 import os
 
 import volgraph
-from tests.support.attaching.scene import mirror
+from tests.support.attaching.scene import write_mirror_spec
 from volgraph.command import main
 
 
 def test_a_part_of_a_file_is_named_when_one_copy_is_saved(tmp_path, monkeypatch, capsys):
-    spec = mirror(tmp_path)
+    spec = write_mirror_spec(tmp_path)
 
     def full(*args):
         raise OSError(errno.ENOSPC, "full")

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.attaching.scene import mirror, program
+from tests.support.attaching.scene import program, write_mirror_spec
 from tests.support.commands import command, command_process
 from tests.support.paths import ROOT
 from tests.support.scenarios.brick_contents import contents, differences, marks
@@ -58,7 +58,7 @@ def wait_while_writing(condition: Callable[[], int], writers: Iterable[subproces
 
 def storm(folder: Path, kills: int, seed: int) -> tuple[list[Promised], str]:
     """What the writers were promised, and the spec. One owner after the other is killed, or told to end."""
-    rng, spec = random.Random(seed), mirror(folder)
+    rng, spec = random.Random(seed), write_mirror_spec(folder)
     with ExitStack() as stack:
         first = stack.enter_context(program(spec))
         first.tell(f"vol.write_bytes('{COUNT}', b'0' * 8), vol.write_bytes('{LOG}', b'')")

@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.clock import virtual_asyncio
 from tests.support.cluster.bench import Bench, afr_of, healed
-from tests.support.cluster.identity_bench import disks, mirror
+from tests.support.cluster.identity_bench import disks, mirror_of_stores
 from tests.support.storage.memory_stores import copied
 from volgraph.graph import NewAttributes, fail
 from volgraph.translators.cluster.afr.healing import contents, simple_files, small_files
@@ -44,7 +44,7 @@ async def change(bench: Bench, text: bytes) -> None:
 async def behind() -> list[MemoryStore]:
     """Three disks. The last one has missed most, and the first one something."""
     stores = disks(3)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await bench.mkdir("d")
         await bench.mkdir("e")
         await bench.write("d/moved", b"moved")
@@ -86,7 +86,7 @@ async def heal_while_one_turns(bench: Bench, child: int, comes: bool, full: bool
 async def test_a_child_comes_or_goes_at_any_fop_of_a_heal(child: int, comes: bool, full: bool) -> None:
     before, moment, reached = await behind(), 0, True
     while reached:
-        async with mirror(copied(before)) as bench:
+        async with mirror_of_stores(copied(before)) as bench:
             reached = await heal_while_one_turns(bench, child, comes, full, moment)
             await healed(bench)
             assert await bench.read("long") == b"last" * 40, moment

@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from tests.support.cluster.bench import Bench, Gate, afr_of
-from tests.support.cluster.identity_bench import disks, mirror, used
+from tests.support.cluster.identity_bench import disks, mirror_of_stores, used
 from tests.support.storage.memory_stores import copied
 from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, ChildUp, Graph, State, fail
 from volgraph.translators.cluster.afr import Afr
@@ -39,7 +39,7 @@ READ = {
 async def full(count: int) -> list[MemoryStore]:
     """The disks of a mirror with a few files."""
     stores = await used(count)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await bench.mkdir("d/e")
         await bench.write("d/e/g", b"whole")
     return stores
@@ -52,7 +52,7 @@ async def filled_until_killed(stores: Sequence[MemoryStore], name: str, steps: i
     def dies(fop: str, args: tuple[Any, ...]) -> OSError | None:
         return fail(107) if fop not in READ and next(changes) >= steps else None
 
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         for switch in bench.switches:
             switch.refuse = dies
         try:
@@ -88,18 +88,18 @@ async def test_a_disk_serves_alone_only_if_it_is_whole_wherever_the_program_was_
         killed = await filled_until_killed(stores, "b1", steps)
         if killed and again:
             await filled_until_killed(stores, "b1", steps // 2, accepts=False)
-        async with mirror(copied(stores), off=[0]) as alone:
+        async with mirror_of_stores(copied(stores), off=[0]) as alone:
             assert alone.top.state is State.DOWN or same(stores) or same([before[1], stores[1]]), steps
-        async with mirror(stores) as both:
+        async with mirror_of_stores(stores) as both:
             if 1 not in afr_of(both).copies.up:
                 await afr_of(both).accept("b1")
             assert (await afr_of(both).heal()).clean, steps
-        async with mirror(copied(stores), off=[0]) as alone:
+        async with mirror_of_stores(copied(stores), off=[0]) as alone:
             assert alone.top.state is State.DOWN or same(stores) or same([before[1], stores[1]]), steps
-        async with mirror(stores) as both:
+        async with mirror_of_stores(stores) as both:
             assert (await afr_of(both).heal(full=True)).clean, steps
         assert same(stores), steps
-        async with mirror(stores, off=[0]) as alone:
+        async with mirror_of_stores(stores, off=[0]) as alone:
             assert alone.top.state is State.UP, steps
         steps += 2 * every
     assert steps > 20
@@ -110,7 +110,7 @@ async def with_a_disk_that_is(disk: str) -> list[MemoryStore]:
         return await empty_beside_full()
     stores = await full(2)
     backup = copied(stores[1])
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await bench.write("d/e/g", b"newer")
         await bench.write("new", b"new")
     return [stores[0], backup if disk == "restored" else MemoryStore()]
@@ -122,7 +122,7 @@ async def empty_beside_full() -> list[MemoryStore]:
     for inode in full_one.inodes.values():
         inode.xattrs = {key: value for key, value in inode.xattrs.items() if not key.startswith("trusted.afr.")}
     new[0] = full_one
-    async with mirror(new):
+    async with mirror_of_stores(new):
         pass
     return new
 
@@ -141,7 +141,7 @@ async def half_filled(count: int = 2) -> list[MemoryStore]:
 
 
 async def test_a_mirror_stops_when_the_last_whole_copy_goes_and_goes_on_when_it_is_back() -> None:
-    async with mirror(await half_filled()) as bench:
+    async with mirror_of_stores(await half_filled()) as bench:
         with bench.without(0):
             assert bench.top.state is State.DOWN
             assert afr_of(bench).known.kept_out == {1}
@@ -158,9 +158,9 @@ async def test_a_mirror_stops_when_the_last_whole_copy_goes_and_goes_on_when_it_
 async def test_one_whole_copy_of_three_is_enough_beside_one_that_is_being_filled(quorum: str) -> None:
     stores = await half_filled(3)
     for off in (0, 1):
-        async with mirror(copied(stores), off=[off], quorum_type=quorum) as bench:
+        async with mirror_of_stores(copied(stores), off=[off], quorum_type=quorum) as bench:
             assert await bench.read("d/e/g") == b"whole"
-    async with mirror(copied(stores), off=[0, 1], quorum_type=quorum) as bench:
+    async with mirror_of_stores(copied(stores), off=[0, 1], quorum_type=quorum) as bench:
         assert bench.top.state is State.DOWN
         assert afr_of(bench).known.reasons["b2"].startswith("it is not complete: it was being filled from b0 and b1")
 
@@ -168,10 +168,10 @@ async def test_one_whole_copy_of_three_is_enough_beside_one_that_is_being_filled
 async def test_a_new_disk_and_a_stale_copy_are_no_quorum_for_old_bytes() -> None:
     """Of three copies the first missed a write. Then the disk of the third was lost, and the second is away."""
     stores = await full(3)
-    async with mirror(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, off=[0]) as bench:
         await bench.write("d/f", b"newest")
     stores[2] = MemoryStore()
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await afr_of(bench).accept("b2")
         with bench.without(1):
             assert await bench.read("d/f") == b"newest"
@@ -179,7 +179,7 @@ async def test_a_new_disk_and_a_stale_copy_are_no_quorum_for_old_bytes() -> None
 
 async def test_a_copy_is_complete_though_another_one_is_still_away() -> None:
     stores = await half_filled(3)
-    async with mirror(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, off=[0]) as bench:
         assert not (await afr_of(bench).heal()).split_brain
     assert not marked(stores[2])
 
@@ -187,7 +187,7 @@ async def test_a_copy_is_complete_though_another_one_is_still_away() -> None:
 async def test_another_program_hears_that_a_copy_is_being_filled() -> None:
     """The copy took part before, as a person had filled the other one by hand."""
     stores = await empty_beside_full()
-    async with mirror(stores) as one, mirror(stores) as other:
+    async with mirror_of_stores(stores) as one, mirror_of_stores(stores) as other:
         await afr_of(one).accept("b1")
         other.switches[0].turn(False)
         assert other.top.state is State.DOWN
@@ -200,7 +200,7 @@ async def test_another_program_hears_that_a_copy_is_being_filled() -> None:
 async def test_two_programs_may_complete_one_copy() -> None:
     """`volgraph heal --accept` beside `volgraph keep`: the second one to end finds nothing left to do."""
     stores = await half_filled()
-    async with mirror(stores) as one, mirror(stores) as other:
+    async with mirror_of_stores(stores) as one, mirror_of_stores(stores) as other:
         assert (await afr_of(one).heal()).clean
         assert afr_of(other).copies.unfilled == {1}, "it has not heard of that yet"
         assert (await afr_of(other).heal()).clean
@@ -210,14 +210,14 @@ async def test_two_programs_may_complete_one_copy() -> None:
 
 async def test_the_healer_completes_a_copy_by_itself() -> None:
     stores = await half_filled()
-    async with mirror(stores, self_heal_daemon=True) as bench:
+    async with mirror_of_stores(stores, self_heal_daemon=True) as bench:
         await afr_of(bench).crawler.rest()
         assert not marked(stores[1])
         assert bench.images_equal()
 
 
 async def test_a_person_is_told_if_the_heal_that_fills_a_copy_was_broken_off() -> None:
-    async with mirror(await half_filled()) as bench:
+    async with mirror_of_stores(await half_filled()) as bench:
         assert await advice(afr_of(bench)) == "b1 is being filled and not complete: heal goes on"
         assert (await afr_of(bench).heal()).clean
         assert await advice(afr_of(bench)) == ""
@@ -226,7 +226,7 @@ async def test_a_person_is_told_if_the_heal_that_fills_a_copy_was_broken_off() -
 async def test_a_person_is_told_if_an_acceptance_was_broken_off() -> None:
     stores = await empty_beside_full()
     assert await filled_until_killed(stores, "b1", steps=6)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert (await afr_of(bench).heal()).clean
         assert await advice(afr_of(bench)) == "b1 is being filled and not complete: heal --accept b1 goes on"
         await afr_of(bench).accept("b1")
@@ -237,7 +237,7 @@ async def test_a_person_is_told_if_an_acceptance_was_broken_off() -> None:
 
 @pytest.mark.both_loops
 async def test_the_last_whole_copy_is_waited_for_however_slow_it_is() -> None:
-    async with mirror(await half_filled(), laggard_timeout=0.01) as bench:
+    async with mirror_of_stores(await half_filled(), laggard_timeout=0.01) as bench:
         gate = Gate(bench.switches[0], "lookup")
         async with gate.holding(bench.find, "d"):
             await anyio.sleep(0.05)
@@ -246,7 +246,7 @@ async def test_the_last_whole_copy_is_waited_for_however_slow_it_is() -> None:
 
 
 async def test_applications_neither_see_nor_remove_the_mark() -> None:
-    async with mirror(await half_filled()) as bench:
+    async with mirror_of_stores(await half_filled()) as bench:
         assert MARK not in (await bench.top.getxattr(bench.call, ROOT_LOC, None)).values
         with pytest.raises(PermissionError):
             await bench.top.removexattr(bench.call, ROOT_LOC, MARK)
@@ -254,7 +254,7 @@ async def test_applications_neither_see_nor_remove_the_mark() -> None:
 
 async def test_a_copy_that_is_not_complete_fills_no_other() -> None:
     stores = await half_filled()
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         with pytest.raises(OSError, match="no other child is complete, so none can fill b0"):
             await afr_of(bench).accept("b0")
 
@@ -295,10 +295,10 @@ async def test_a_cluster_that_is_being_filled_does_not_serve_alone_either(kind: 
 async def test_a_copy_that_has_its_files_is_not_filled_anew() -> None:
     """If the heal is cut off, and the other disk then goes, they can be read."""
     stores = await used(2)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await afr_of(bench).accept("b1")
     assert not marked(stores[1])
-    async with mirror(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, off=[0]) as bench:
         assert await bench.read("d/f") == b"precious"
 
 
@@ -313,7 +313,7 @@ async def test_a_file_that_was_replaced_during_the_filling_leaves_no_other_versi
         await bench.rename("saving", "file")
         bench.switches[1].refuse = lambda *_: None
 
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         afr = afr_of(bench)
         await bench.write("file", b"first")
         await afr.accept("b1")
@@ -332,7 +332,7 @@ async def test_a_file_that_was_replaced_during_the_filling_leaves_no_other_versi
 @pytest.mark.both_loops
 async def test_a_name_that_is_made_between_two_listings_is_no_difference() -> None:
     stores = await full(2)
-    async with mirror(stores) as bench, anyio.create_task_group() as group:
+    async with mirror_of_stores(stores) as bench, anyio.create_task_group() as group:
         gate, told = Gate(bench.switches[1], "opendir"), []
 
         async def ask() -> None:

@@ -24,8 +24,7 @@ from tests.support.cluster.bench import (
     locks_left,
     mirror,
 )
-from tests.support.cluster.identity_bench import disks
-from tests.support.cluster.identity_bench import mirror as known_mirror
+from tests.support.cluster.identity_bench import disks, mirror_of_stores
 from tests.support.cluster.lock_play import in_virtual_time
 from volgraph.graph import ROOT_GFID, Call, Fd, Flock, Loc, LockCommand, NewAttributes, fail
 from volgraph.graph.drift import OUT_OF_BAND
@@ -434,9 +433,9 @@ async def test_an_accepted_copy_gets_its_small_files_many_at_once() -> None:
     cost = list[Counter[str]]()
     for count in (10, 20):
         stores = disks(2)
-        async with known_mirror(stores) as bench:
+        async with mirror_of_stores(stores) as bench:
             await write_all(bench, NEW, [f"n{number}" for number in range(count)])
-        async with known_mirror([stores[0], *disks(1)]) as bench:
+        async with mirror_of_stores([stores[0], *disks(1)]) as bench:
             await afr_of(bench).accept("b1")
             began = bench.moment()
             assert (await afr_of(bench).heal(full=True)).clean

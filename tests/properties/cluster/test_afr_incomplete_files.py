@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.support.cluster.bench import Bench, Switch, afr_of, healed, opened
-from tests.support.cluster.identity_bench import disks, mirror
+from tests.support.cluster.identity_bench import disks, mirror_of_stores
 from tests.support.storage.memory_stores import copied
 from volgraph import Seams
 from volgraph.graph import ROOT_GFID, Buffer, Call, Fd, Graph, Loc, NewAttributes, State, fail
@@ -58,7 +58,7 @@ def short_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 async def behind(journal: bool = False) -> list[MemoryStore]:
     """Two disks, of which one was away while files were written."""
     stores = [MemoryStore(), MemoryStore(journal=journal)]
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         for name, data in OLD.items():
             await bench.write(name, data)
             await bench.bricks[1].fsync(Call(), Fd((await bench.find(name)).gfid, os.O_RDWR))
@@ -76,7 +76,7 @@ async def healed_until_killed(stores: Sequence[MemoryStore], steps: int) -> bool
     def dies(fop: str, args: tuple[Any, ...]) -> OSError | None:
         return fail(errno.ENOTCONN) if fop not in READ and next(changes) >= steps else None
 
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         for switch in bench.switches:
             switch.refuse = dies
         try:
@@ -117,16 +117,16 @@ async def test_a_killed_heal_leaves_each_file_whole_or_refused_where_the_good_di
     while killed:
         stores = copied(before)
         killed = await healed_until_killed(stores, steps)
-        async with mirror(copied(stores), off=[0]) as alone:
+        async with mirror_of_stores(copied(stores), off=[0]) as alone:
             await go_on_without_b0(alone)
             there, names = await readable(alone), await alone.names()
             assert not mixtures(there), steps
             refused += len(names) - len(there)
-        async with mirror(stores) as both:
+        async with mirror_of_stores(stores) as both:
             assert await readable(both) == NEW, steps
             assert (await afr_of(both).heal()).clean, steps
             assert not any(both.marks()), steps
-        async with mirror(stores, off=[0]) as alone:
+        async with mirror_of_stores(stores, off=[0]) as alone:
             assert await readable(alone) == NEW, steps
         steps += 2
     assert Memory("m", store=stores[0]).image() == Memory("m", store=stores[1]).image()
@@ -141,10 +141,10 @@ async def test_the_good_disk_is_back_after_a_new_one_had_its_place_and_no_file_o
     while killed:
         stores = copied(before)
         killed = await healed_until_killed(stores, steps)
-        async with mirror([MemoryStore(), stores[1]]) as instead:
+        async with mirror_of_stores([MemoryStore(), stores[1]]) as instead:
             await afr_of(instead).accept("b0")
             conflicts += len((await afr_of(instead).heal(full=True)).split_brain)
-        async with mirror(stores) as both:
+        async with mirror_of_stores(stores) as both:
             await afr_of(both).accept("b0")
             report = await afr_of(both).heal(full=True)
             assert report.clean, (steps, report.items)
@@ -159,14 +159,14 @@ async def test_the_good_disk_is_back_after_a_new_one_had_its_place_and_no_file_o
 async def test_the_only_whole_copy_is_right_though_the_record_says_that_a_heal_has_made_it() -> None:
     """The record may be about another disk that had the same place."""
     stores = disks(2)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"whole")
         bench.switches[1].refuse = lambda fop, args: None
-    async with mirror([MemoryStore(), stores[1]]) as instead:
+    async with mirror_of_stores([MemoryStore(), stores[1]]) as instead:
         await afr_of(instead).accept("b0")
         await afr_of(instead).heal(full=True)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await afr_of(bench).accept("b0")
         gfid = (await bench.find("f")).gfid
         await Healing(afr_of(bench), gfid, afr_of(bench).copies.own_call()).say_it_is_ours(gfid, [1], [0])
@@ -177,11 +177,11 @@ async def test_the_only_whole_copy_is_right_though_the_record_says_that_a_heal_h
 @pytest.mark.parametrize("source", ["b0", "b1"])
 async def test_each_version_can_be_chosen_where_a_new_disk_stands_beside_a_part(source: str) -> None:
     stores = disks(2)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"whole")
         bench.switches[1].refuse = lambda fop, args: None
-    async with mirror([MemoryStore(), stores[1]]) as bench:
+    async with mirror_of_stores([MemoryStore(), stores[1]]) as bench:
         await afr_of(bench).accept("b0")
         (item,) = (await afr_of(bench).heal(full=True)).split_brain
         assert source in [version.copy for conflict in item.conflicts for version in conflict.versions]
@@ -204,7 +204,7 @@ async def test_a_loss_of_power_in_the_midst_of_a_heal_leaves_no_mixture(syncs: b
         stores[1].lying = not syncs
         await healed_until_killed(stores, steps)
         stores[1].lose("subset", random.Random(seed))
-        async with mirror(stores, off=[0]) as alone:
+        async with mirror_of_stores(stores, off=[0]) as alone:
             await go_on_without_b0(alone)
             mixed.append(mixtures(await readable(alone)))
     assert any(mixed) is not syncs
@@ -264,7 +264,7 @@ async def test_a_sidecar_is_synced_before_a_new_file_gets_its_first_byte(tmp_pat
 
 async def test_a_copy_that_refuses_bytes_is_not_read_alone_and_the_error_names_the_whole_one() -> None:
     """As a full disk does: it has the size, or the first of several writes."""
-    async with mirror(disks(2)) as bench:
+    async with mirror_of_stores(disks(2)) as bench:
         bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"whole")
         bench.switches[1].refuse = lambda fop, args: None
@@ -280,7 +280,7 @@ async def test_a_copy_that_refuses_bytes_is_not_read_alone_and_the_error_names_t
 
 
 async def test_a_stale_copy_that_takes_new_bytes_is_no_version_of_its_own() -> None:
-    async with mirror(disks(2)) as bench:
+    async with mirror_of_stores(disks(2)) as bench:
         await bench.write("f", b"old old old")
         with bench.without(1):
             await bench.write("f", b"new new new")
@@ -294,7 +294,7 @@ async def test_a_stale_copy_that_takes_new_bytes_is_no_version_of_its_own() -> N
 
 
 async def test_an_open_file_takes_no_change_where_only_a_part_of_it_is_in_reach() -> None:
-    async with mirror(disks(2)) as bench:
+    async with mirror_of_stores(disks(2)) as bench:
         fd = await opened(bench)
         bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.top.writev(bench.call, fd, b"whole", 0)
@@ -312,7 +312,7 @@ async def test_an_open_file_takes_no_change_where_only_a_part_of_it_is_in_reach(
 @pytest.mark.parametrize("replaces", [False, True])
 async def test_a_file_of_which_only_a_part_is_in_reach_can_be_removed_and_replaced(replaces: bool) -> None:
     """Its caller has not seen the whole version, so that one is kept. With a replacement, a person decides."""
-    async with mirror(disks(2)) as bench:
+    async with mirror_of_stores(disks(2)) as bench:
         bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"whole")
         bench.switches[1].refuse = lambda fop, args: None
@@ -352,7 +352,7 @@ async def part_on_a_full_disk(bench: Bench, takes: bytes, by_hand: bytes = b"") 
 @pytest.mark.parametrize("takes", [b"", b" and"])
 @pytest.mark.parametrize("then", ["removed", "replaced", "written"])
 async def test_the_part_that_a_full_disk_has_taken_does_not_come_back(then: str, takes: bytes) -> None:
-    async with mirror(disks(2)) as bench:
+    async with mirror_of_stores(disks(2)) as bench:
         await part_on_a_full_disk(bench, takes)
         with bench.without(1):
             await bench.write("f" if then == "written" else "g", b"another")
@@ -363,7 +363,7 @@ async def test_the_part_that_a_full_disk_has_taken_does_not_come_back(then: str,
 
 
 async def test_what_a_person_has_added_on_a_full_disk_is_kept() -> None:
-    async with mirror(disks(2)) as bench:
+    async with mirror_of_stores(disks(2)) as bench:
         await part_on_a_full_disk(bench, b"", by_hand=b" and more than the volume has written")
         with bench.without(1):
             await bench.write("f", b"another")
@@ -376,7 +376,7 @@ async def test_what_a_person_has_added_on_a_full_disk_is_kept() -> None:
 
 async def test_a_mark_that_a_healer_of_glusterfs_has_left_goes_with_the_next_heal() -> None:
     """Such a healer takes back the blame alone."""
-    async with mirror(disks(2)) as bench:
+    async with mirror_of_stores(disks(2)) as bench:
         await bench.write("f", b"text")
         loc = Loc((await bench.find("f")).gfid)
         await bench.bricks[1].setxattr(bench.call, loc, {MARK: COUNTERS.pack(1, 0, 0)})
@@ -386,7 +386,7 @@ async def test_a_mark_that_a_healer_of_glusterfs_has_left_goes_with_the_next_hea
 
 async def test_a_stale_copy_is_not_taken_for_right_because_the_other_one_in_reach_is_incomplete() -> None:
     """The third copy has the file whole."""
-    async with mirror(disks(3)) as bench:
+    async with mirror_of_stores(disks(3)) as bench:
         await bench.write("f", b"old")
         with bench.without(0):
             await bench.write("f", b"new")
@@ -403,7 +403,7 @@ async def test_a_stale_copy_is_not_taken_for_right_because_the_other_one_in_reac
 
 async def test_a_person_decides_about_a_part_once_the_whole_copy_is_lost_for_good() -> None:
     stores = disks(2)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await bench.write("f", b"first half, second half")
         bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"whole")
@@ -423,13 +423,13 @@ async def test_a_person_decides_about_a_part_once_the_whole_copy_is_lost_for_goo
 async def test_two_files_made_apart_are_a_conflict_though_a_full_disk_has_refused_one_before() -> None:
     """That leaves a change of unknown outcome in the directory."""
     stores = disks(2)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await bench.mkdir("d")
         bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop in ("create", "mknod") else None
         await bench.write("d/f", b"one")
-    async with mirror(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, off=[0]) as bench:
         await bench.write("d/f", b"other")
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         for _ in range(2):
             with pytest.raises(OSError, match="different gfids"):
                 await bench.read("d/f")

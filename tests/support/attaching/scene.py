@@ -34,7 +34,7 @@ with volgraph.open_sync(sys.argv[1]) as vol:
 """
 
 
-def mirror(folder: Path) -> str:
+def write_mirror_spec(folder: Path) -> str:
     """The path of the spec."""
     for name in "ab":
         (folder / name).mkdir(parents=True)

@@ -20,7 +20,9 @@ NAMES = ("b0", "b1", "b2")
 
 
 @asynccontextmanager
-async def mirror(stores: Iterable[MemoryStore], off: Iterable[int] = (), **options: Any) -> AsyncIterator[Bench]:
+async def mirror_of_stores(
+    stores: Iterable[MemoryStore], off: Iterable[int] = (), **options: Any
+) -> AsyncIterator[Bench]:
     """A new client over bricks that are there already; those `off` are away from the start."""
     options.setdefault("self_heal_daemon", False)
     bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
@@ -37,7 +39,7 @@ def disks(count: int) -> list[MemoryStore]:
 async def used(count: int) -> list[MemoryStore]:
     """The disks of a mirror with one file."""
     stores = disks(count)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await bench.mkdir("d")
         await bench.write("d/f", b"precious")
     return stores

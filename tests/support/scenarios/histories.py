@@ -28,13 +28,13 @@ Files = dict[str, bytes]
 DAY = re.compile(r"(\.conflict-\w+)-\d{4}-\d\d-\d\d")
 
 
-def mirror(*disks: Path, **options: Any) -> AbstractContextManager[VolumeSync]:
+def open_disk_mirror(*disks: Path, **options: Any) -> AbstractContextManager[VolumeSync]:
     return volgraph.open_sync(disk_mirror(*disks, self_heal_daemon=False, **options))
 
 
 def synced(*disks: Path, **contents: bytes) -> None:
     """Files made through the volume, on all copies."""
-    with mirror(*disks) as vol:
+    with open_disk_mirror(*disks) as vol:
         for name, data in contents.items():
             vol.write_bytes(f"/{name}", data)
 
@@ -100,7 +100,7 @@ def heal(vol: VolumeSync, full: bool = False, resolve: str = "") -> HealReport:
 
 def healed(*disks: Path, full: bool = False, resolve: str = "") -> Files:
     """What all copies hold after a heal, which leaves nothing to be done."""
-    with mirror(*disks) as vol:
+    with open_disk_mirror(*disks) as vol:
         report = heal(vol, full, resolve)
         assert report.clean, report
         assert vol.pending() == HealReport()

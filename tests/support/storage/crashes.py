@@ -2,14 +2,9 @@
 
 import errno
 import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import anyio
-import anyio.lowlevel
-
-from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Seams
 from volgraph.graph.disk import Disk
 from volgraph.graph.pool import Pool
@@ -51,9 +46,3 @@ def killed(directory: Path) -> None:
     """Make this closed brick look as if its last owner had been killed."""
     record = directory / ".glusterfs" / "volgraph.owner"
     record.write_bytes(record.read_bytes().replace(b"clean 1", b"clean 0"))
-
-
-async def until(true: Callable[[], bool]) -> None:
-    with anyio.fail_after(HANG_SECONDS):
-        while not true():  # noqa: ASYNC110 (the brick sends no event for it)
-            await anyio.sleep(0.001)

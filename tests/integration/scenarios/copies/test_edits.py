@@ -25,7 +25,7 @@ from tests.support.scenarios.histories import (
     heal,
     healed,
     in_place,
-    mirror,
+    open_disk_mirror,
     synced,
 )
 from tests.support.scenarios.serving import Served, client
@@ -60,7 +60,7 @@ def verified(*disks: Path, **contents: bytes) -> None:
 
 
 def compared(*disks: Path) -> HealReport:
-    with mirror(*disks) as vol:
+    with open_disk_mirror(*disks) as vol:
         return heal(vol, full=True)
 
 
@@ -96,12 +96,12 @@ def test_the_next_edit_is_followed_too(a: Path, b: Path, save: Save) -> None:
 def test_a_client_that_opens_an_edited_file_reads_the_edit(a: Path, b: Path, save: Save) -> None:
     verified(a, b, x=b"old")
     save(b / "x", b"edited")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"edited"
         assert common(a, b) == {"x": b"edited"}
         assert vol.pending() == HealReport()
     save(a / "x", b"edited again")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"edited again"
 
 
@@ -109,7 +109,7 @@ def test_a_client_that_opens_an_edited_file_reads_the_edit(a: Path, b: Path, sav
 def test_a_write_goes_into_the_edited_file(a: Path, b: Path, save: Save) -> None:
     verified(a, b, x=b"old")
     save(b / "x", b"edited")
-    with mirror(a, b) as vol, vol.open("/x", "r+b") as file:
+    with open_disk_mirror(a, b) as vol, vol.open("/x", "r+b") as file:
         file.pwrite(b"##", 0)
     assert common(a, b) == {"x": b"##ited"}
 
@@ -118,7 +118,7 @@ def test_an_edited_file_can_be_removed_and_replaced(a: Path, b: Path) -> None:
     verified(a, b, x=b"old", y=b"old", z=b"new")
     for name in "xy":
         in_place(b / name, b"edited")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.unlink("/x")
         vol.rename("/z", "/y")
     assert common(a, b) == {"y": b"new"}
@@ -153,12 +153,12 @@ def test_a_disk_that_is_accepted_keeps_the_last_good_bytes(a: Path, b: Path, dam
         synced(a, b, y=b"later")
     shutil.rmtree(b)
     if left_by == "being forgotten":
-        with mirror(a, b) as vol:
+        with open_disk_mirror(a, b) as vol:
             vol._portal.call(forget, vol.graph, "b")
     in_place(a / "x", damaged)
     os.utime(a / "x", ns=(before.st_atime_ns, before.st_mtime_ns))
     backup.rename(b)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
     assert common(a, b)["x.conflict-b"] == b"intact bytes"
 
@@ -166,7 +166,7 @@ def test_a_disk_that_is_accepted_keeps_the_last_good_bytes(a: Path, b: Path, dam
 @pytest.mark.parametrize("named", ["#{}", "{}"], ids=["e2fsck", "xfs_repair"])
 @pytest.mark.parametrize("first", [True, False])
 def test_a_directory_that_fsck_has_found_is_moved_back(a: Path, b: Path, named: str, first: bool) -> None:
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.makedirs("/d/e")
         vol.write_bytes("/d/e/f", b"text")
     disk = a if first else b
@@ -185,7 +185,7 @@ def test_the_same_edit_on_two_of_three_copies(a: Path, b: Path, c: Path) -> None
 
 def test_an_edit_on_a_disk_that_missed_a_rename(a: Path, b: Path) -> None:
     verified(a, b, x=b"old")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.rename("/x", "/y")
     in_place(b / "x", b"edited")
     compared(a, b)
@@ -194,7 +194,7 @@ def test_an_edit_on_a_disk_that_missed_a_rename(a: Path, b: Path) -> None:
 
 def test_an_edit_through_one_of_two_hard_links(a: Path, b: Path) -> None:
     verified(a, b, x=b"old")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.link("/x", "/y")
     compared(a, b)
     in_place(b / "x", b"edited")
@@ -204,7 +204,7 @@ def test_an_edit_through_one_of_two_hard_links(a: Path, b: Path) -> None:
 
 def test_a_hard_link_that_an_editor_replaces_leaves_the_other_name_alone(a: Path, b: Path) -> None:
     verified(a, b, x=b"old")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.link("/x", "/y")
     compared(a, b)
     as_a_new_file(b / "x", b"edited")
@@ -316,7 +316,7 @@ def test_a_file_restored_from_a_backup_is_a_conflict(a: Path, b: Path, longer: b
 
 def test_an_edit_after_a_write_through_the_volume_is_a_conflict(a: Path, b: Path) -> None:
     verified(a, b, x=b"old")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"written")
     in_place(b / "x", b"edited")
     assert conflicts(compared(a, b)) == ["/x"]
@@ -343,7 +343,7 @@ def test_a_file_that_is_being_written_is_not_followed_yet(a: Path, b: Path, monk
     assert conflicts(report) == ["/film"]
     assert files(a) == {"film": b"old"}
     film = files(b)["film"]
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert reasons(heal(vol)) == {"/film": "edited on b"}
     assert common(a, b) == {"film": film}
 
@@ -360,7 +360,7 @@ def test_very_many_edits_wait_for_one_command(a: Path, b: Path) -> None:
     verified(a, b, **dict.fromkeys(names, b"work"))
     for name in names:
         as_a_new_file(b / name, b"encrypted")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         for full in (True, False, True):
             assert len(conflicts(heal(vol, full=full))) == 4
         assert len(conflicts(vol.heal("/f1", full=True))) == 1
@@ -387,7 +387,7 @@ def test_readers_follow_few_edits_a_day(a: Path, b: Path) -> None:
         in_place(b / name, b"encrypted")
     read = list[bytes]()
     for some in (names[:2], names[2:]):
-        with mirror(a, b) as vol:
+        with open_disk_mirror(a, b) as vol:
             for name in some:
                 with suppress(OSError):
                     read.append(vol.read_bytes(f"/{name}"))
@@ -403,7 +403,7 @@ def test_without_what_a_brick_remembers_an_edit_is_a_conflict(a: Path, b: Path, 
     verified(a, b, x=b"oldest")
     database = a / ".glusterfs" / FILE_NAME
     earlier = database.read_bytes()
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"old")
     compared(a, b)
     if how == "lost":
@@ -423,12 +423,12 @@ def test_a_restored_disk_wins_nothing_by_what_it_remembers(a: Path, b: Path) -> 
     verified(a, b, x=b"last week", y=b"last week")
     backup = b.with_suffix(".saved")
     subprocess.run(["cp", "-a", b, backup], check=True)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"today")
     compared(a, b)
     shutil.rmtree(b)
     backup.rename(b)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"today"
         assert vol.heal(accept="b").clean
     assert healed(a, b, full=True) == {"x": b"today", "y": b"last week"}
@@ -447,7 +447,7 @@ def test_an_edit_is_followed_though_the_copy_has_missed_a_change_of_mode(a: Path
     verified(a, b, **dict.fromkeys(names, b"old"))
     in_place(b / "x", b"new")
     rested(b / "x")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         for name in names:
             vol.chmod(name, 0o600)
     assert healed(a, b) == {**dict.fromkeys(names, b"old"), "x": b"new"}
@@ -456,7 +456,7 @@ def test_an_edit_is_followed_though_the_copy_has_missed_a_change_of_mode(a: Path
 
 def test_a_time_that_the_volume_has_put_back_is_no_edit(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.utime("/x", (1000, 1000))
     assert healed(a, b) == {"x": b"old"}
     assert (b / "x").stat().st_mtime == 1000
@@ -470,7 +470,7 @@ def test_an_edit_is_followed_though_the_editor_has_kept_the_old_file(a: Path, b:
     (disk / "x").rename(disk / "x~")
     in_place(disk / "x", b"edited")
     rested(disk / "x")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         if first == "read":
             assert vol.read_bytes("/x") == b"edited"
         if first == "write":
@@ -484,18 +484,18 @@ def test_a_long_file_with_a_backup_is_not_read_until_a_heal(a: Path, b: Path, mo
     (a / "x").rename(a / "x~")
     in_place(a / "x", b"edited")
     rested(a / "x")
-    with mirror(a, b) as vol, pytest.raises(OSError, match="the copies differ"):
+    with open_disk_mirror(a, b) as vol, pytest.raises(OSError, match="the copies differ"):
         vol.read_bytes("/x")
     assert healed(a, b, full=True) == {"x": b"edited", "x~": b"old"}
 
 
 def test_a_file_that_is_saved_anew_is_read_though_the_copy_has_missed_other_names(a: Path, b: Path) -> None:
     verified(a, b, x=b"old")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/other", b"other")
     as_a_new_file(b / "x", b"edited")
     rested(b / "x")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"edited"
 
 
@@ -504,7 +504,7 @@ def test_a_file_that_was_saved_anew_is_examined_while_its_comparison_waits(a: Pa
     synced(a, b, x=b"old", other=b"other")
     as_a_new_file(b / "x", b"new")
     os.utime(b / "x", (time.time() + 60,) * 2)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         (afr,) = vol.graph.find(Afr)
         vol._portal.call(afr.crawler.settle, ROOT_GFID, b"")
         with pytest.raises(OSError, match="Input/output error"):
@@ -523,7 +523,7 @@ def new_on_each(a: Path, b: Path, on_a: bytes, on_b: bytes, times_ns: tuple[int,
 def test_two_new_files_of_one_name_and_size_are_a_conflict(a: Path, b: Path, at: int, later_ns: int) -> None:
     one, other = bytes(200_000), (bytes(at) + b"!").ljust(200_000, b"\0")
     new_on_each(a, b, one, other, (123, 123 + later_ns))
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         with pytest.raises(OSError, match="Input/output error"):
             vol.unlink("/x")
         assert conflicts(vol.heal()) == ["/x"]
@@ -537,7 +537,7 @@ def test_a_caller_does_not_wait_until_all_of_a_copied_file_is_read(
     new_on_each(a, b, bytes(200_000), bytes(200_000), (1_234_567_891, copied_ns))
     read, checksums = [], comparing.range_checksums
     monkeypatch.setattr(comparing, "range_checksums", lambda *args: read.append(args[-1]) or checksums(*args))
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.stat("/x")
         vol.stat("/x")
     assert read == [64 << 10] * 2

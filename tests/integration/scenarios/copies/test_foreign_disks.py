@@ -8,7 +8,7 @@ import pytest
 
 import volgraph
 from tests.support.mirrors import disk_mirror
-from tests.support.scenarios.histories import common, files, healed, mirror, synced
+from tests.support.scenarios.histories import common, files, healed, open_disk_mirror, synced
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Graph
 from volgraph.healing import accept
@@ -76,11 +76,11 @@ def test_the_disk_of_a_copy_that_was_replaced_long_ago_belongs_here(tmp_path: Pa
     synced(a, b, x=b"old")
     b.rename(tmp_path / "old")
     b.mkdir()
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
     b.rename(tmp_path / "new")
     (tmp_path / "old").rename(b)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
     assert common(a, b) == {"x": b"old"}
 
@@ -92,7 +92,7 @@ def test_files_that_were_never_in_a_mirror_are_joined(a: Path, b: Path) -> None:
     b.mkdir()
     (b / "x").write_bytes(b"old")
     (b / "y").write_bytes(b"alone")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
     assert common(a, b) == {"x": b"old", "y": b"alone"}
 

@@ -19,7 +19,7 @@ from tests.support.scenarios.histories import (
     files,
     heal,
     healed,
-    mirror,
+    open_disk_mirror,
     refused,
     synced,
 )
@@ -38,7 +38,7 @@ def test_two_disks_that_were_in_use_before_have_the_files_of_both(a: Path, b: Pa
     (b / "x").write_bytes(b"on b")
     (a / "y").write_bytes(b"on a")
     if not full:
-        with mirror(a, b) as vol:
+        with open_disk_mirror(a, b) as vol:
             assert (vol.read_bytes("/x"), sorted(vol.listdir("/"))) == (b"on b", ["x", "y"])
     assert healed(a, b, full=full) == {"x": b"on b", "y": b"on a"}
 
@@ -50,7 +50,7 @@ def test_two_files_at_one_name_are_a_conflict_though_a_third_copy_is_filled(
     synced(a, b, c)
     (a / "x").write_bytes(b"on a")
     (b / "x").write_bytes(other)
-    with mirror(a, b, c) as vol:
+    with open_disk_mirror(a, b, c) as vol:
         assert conflicts(heal(vol, full=True)) == ["/x"]
     assert sorted(healed(a, b, c, resolve="source=a").values()) == sorted([b"on a", other])
 
@@ -58,7 +58,7 @@ def test_two_files_at_one_name_are_a_conflict_though_a_third_copy_is_filled(
 def test_removing_what_one_copy_alone_has_removes_nothing_else(a: Path, b: Path) -> None:
     for name in "xyz":
         (b / name).write_bytes(b"on b")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.unlink("/x")
         assert sorted(vol.listdir("/")) == ["y", "z"]
     assert healed(a, b) == {"y": b"on b", "z": b"on b"}
@@ -67,7 +67,7 @@ def test_removing_what_one_copy_alone_has_removes_nothing_else(a: Path, b: Path)
 def test_what_was_deleted_by_hand_on_one_copy_is_made_again(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     (b / "x").unlink()
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"old"
         assert vol.listdir("/") == ["x"]
     assert healed(a, b, full=True) == {"x": b"old"}
@@ -75,9 +75,9 @@ def test_what_was_deleted_by_hand_on_one_copy_is_made_again(a: Path, b: Path) ->
 
 def test_what_was_removed_while_a_copy_was_away_goes_there_too(a: Path, b: Path) -> None:
     synced(a, b, x=b"old", y=b"old")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.unlink("/x")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.listdir("/") == ["y"]
     assert healed(a, b) == {"y": b"old"}
 
@@ -85,10 +85,10 @@ def test_what_was_removed_while_a_copy_was_away_goes_there_too(a: Path, b: Path)
 @pytest.mark.parametrize("save", SAVING)
 def test_what_was_removed_while_somebody_edited_it_on_the_other_copy_stays(a: Path, b: Path, save: Save) -> None:
     synced(a, b, x=b"old")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.unlink("/x")
     save(b / "x", b"edited")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.listdir("/") == ["x"]
         assert vol.read_bytes("/x") == b"edited"
     assert healed(a, b) == {"x": b"edited"}
@@ -97,41 +97,41 @@ def test_what_was_removed_while_somebody_edited_it_on_the_other_copy_stays(a: Pa
 def test_a_file_put_into_one_copy_and_looked_at_is_not_taken_for_a_removed_one(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     (b / "photo").write_bytes(b"photo")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/photo") == b"photo"
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/y", b"new")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/photo") == b"photo"
     assert healed(a, b) == {"x": b"old", "y": b"new", "photo": b"photo"}
 
 
 def test_a_directory_removed_while_somebody_put_a_file_into_it_has_that_file_alone(a: Path, b: Path) -> None:
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.makedirs("/d/below")
         vol.write_bytes("/d/old", b"old")
         vol.write_bytes("/d/below/old", b"old")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.rmtree("/d")
     (b / "d" / "new").write_bytes(b"new")
     assert healed(a, b) == {"d/new": b"new"}
 
 
 def test_a_directory_moved_while_somebody_put_a_file_into_it_has_that_file_too(a: Path, b: Path) -> None:
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         vol.write_bytes("/d/old", b"old")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.rename("/d", "/e")
     (b / "d" / "new").write_bytes(b"new")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.listdir("/") == ["e"]
         assert sorted(vol.listdir("/e")) == ["new", "old"]
     assert healed(a, b) == {"e/old": b"old", "e/new": b"new"}
 
 
 def test_a_directory_deleted_by_hand_on_one_copy_and_edited_on_the_other_is_made_again(a: Path, b: Path) -> None:
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         vol.write_bytes("/d/x", b"old")
         vol.write_bytes("/d/y", b"old")
@@ -139,18 +139,18 @@ def test_a_directory_deleted_by_hand_on_one_copy_and_edited_on_the_other_is_made
         (b / "d" / name).unlink()
     (b / "d").rmdir()
     (a / "d" / "x").write_bytes(b"edited")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/d/x") == b"edited"
     assert healed(a, b, full=True) == {"d/x": b"edited", "d/y": b"old"}
 
 
 def test_a_file_is_made_in_a_directory_deleted_by_hand_on_one_copy(a: Path, b: Path) -> None:
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         vol.write_bytes("/d/x", b"old")
     (b / "d" / "x").unlink()
     (b / "d").rmdir()
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/d/y", b"new")
         assert sorted(vol.listdir("/d")) == ["x", "y"]
     assert healed(a, b) == {"d/x": b"old", "d/y": b"new"}
@@ -159,9 +159,9 @@ def test_a_file_is_made_in_a_directory_deleted_by_hand_on_one_copy(a: Path, b: P
 @pytest.mark.parametrize("change", ["removed", "renamed"])
 def test_a_heal_tells_of_a_directory_in_which_a_name_was_changed(change: str, a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.unlink("/x") if change == "removed" else vol.rename("/x", "/y")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert [(item.path, item.blamed) for item in vol.heal().healed] == [(b"/", ("b",))]
     assert common(a, b) == ({} if change == "removed" else {"y": b"old"})
 
@@ -170,7 +170,7 @@ def test_what_was_deleted_by_hand_on_most_copies_is_made_again(a: Path, b: Path,
     synced(a, b, c, x=b"old")
     (b / "x").unlink()
     (c / "x").unlink()
-    with mirror(a, b, c) as vol:
+    with open_disk_mirror(a, b, c) as vol:
         assert vol.read_bytes("/x") == b"old"
     assert healed(a, b, c, full=True) == {"x": b"old"}
 
@@ -179,7 +179,7 @@ def test_an_emptied_disk_is_kept_out_until_it_is_accepted(a: Path, b: Path) -> N
     synced(a, b, x=b"old")
     b.rename(b.with_suffix(".lost"))
     b.mkdir()
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"old"
         assert vol.status().health[0].startswith("b kept out")
         assert files(b) == {}
@@ -193,9 +193,9 @@ def test_a_disk_that_was_emptied_in_place_is_no_whole_copy(left: str, a: Path, b
     synced(a, b, x=b"old", **{".hidden": b"old"})
     for each in [each for each in b.iterdir() if each.name != left]:
         shutil.rmtree(each) if each.is_dir() else each.unlink()
-    with away(a), pytest.raises(OSError, match="a new mirror needs every child"), mirror(a, b) as vol:
+    with away(a), pytest.raises(OSError, match="a new mirror needs every child"), open_disk_mirror(a, b) as vol:
         vol.listdir("/")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"old"
         assert "heal --accept b" in vol.status().health[0]
         assert vol.heal(accept="b").clean
@@ -204,10 +204,10 @@ def test_a_disk_that_was_emptied_in_place_is_no_whole_copy(left: str, a: Path, b
 
 def test_what_was_made_by_hand_where_the_volume_made_something_meanwhile_is_kept_beside(a: Path, b: Path) -> None:
     synced(a, b)
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"volume")
     (b / "x").write_bytes(b"by hand")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"volume"
     assert healed(a, b) == {"x": b"volume", "x.conflict-b": b"by hand"}
 
@@ -216,7 +216,7 @@ def test_equal_files_put_into_both_copies_are_one(a: Path, b: Path) -> None:
     synced(a, b)
     (a / "x").write_bytes(b"same")
     (b / "x").write_bytes(b"same")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"same"
         vol.write_bytes("/x", b"both")
     assert healed(a, b, full=True) == {"x": b"both"}
@@ -227,7 +227,7 @@ def test_different_files_put_into_both_copies_are_a_conflict(a: Path, b: Path, r
     synced(a, b)
     (a / "x").write_bytes(b"on a")
     (b / "x").write_bytes(b"on b, longer")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         refused(vol, "/x")
         assert conflicts(heal(vol, full=True)) == ["/x"]
         refused(vol, "/x")
@@ -241,10 +241,10 @@ def test_different_files_put_into_both_copies_are_a_conflict(a: Path, b: Path, r
 def test_a_directory_made_through_the_volume_while_each_copy_was_away_has_the_files_of_both(a: Path, b: Path) -> None:
     synced(a, b)
     for gone, name in ((b, "without b"), (a, "without a")):
-        with away(gone), mirror(a, b) as vol:
+        with away(gone), open_disk_mirror(a, b) as vol:
             vol.mkdir("/album")
             vol.write_bytes(f"/album/{name}", b"photo")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert sorted(vol.listdir("/album")) == ["without a", "without b"]
     assert healed(a, b) == {"album/without a": b"photo", "album/without b": b"photo"}
 
@@ -254,13 +254,13 @@ def test_who_writes_to_the_old_name_of_what_was_renamed_by_hand_spares_the_new_o
     a: Path, b: Path, listed: bool
 ) -> None:
     """A rename by hand on a brick may be a user's backup."""
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         for name in ("/x", "/d/y"):
             vol.write_bytes(name, b"precious")
     (a / "x").rename(a / "x.old")
     (a / "d").rename(a / "d.old")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         if listed:
             vol.listdir("/")
         vol.write_bytes("/x", b"new")
@@ -275,14 +275,14 @@ def test_who_writes_to_the_old_name_of_what_was_renamed_by_hand_spares_the_new_o
 def test_a_folder_that_was_moved_by_hand_has_its_new_place_whatever_changes_the_other_copy(
     moved: str, new: str, looked_at: bool, a: Path, b: Path
 ) -> None:
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.makedirs("/d/old")
         vol.write_bytes("/d/old/x", b"photo")
         vol.write_bytes("/d/y", b"photo")
     one, other = (a, b) if moved == "a" else (b, a)
     (one / "d" / "old").rename(one / new)
     if looked_at:
-        with mirror(a, b) as vol:
+        with open_disk_mirror(a, b) as vol:
             vol.listdir("/")
     if (other / "d" / "old").exists():
         (other / "d" / "old").chmod(0o755)  # the latest change of all
@@ -295,7 +295,7 @@ def test_a_folder_that_was_moved_by_hand_has_its_new_place_whatever_changes_the_
 def test_removing_the_old_place_of_a_folder_that_was_moved_by_hand_spares_the_new_one(
     moved: str, new: str, by: str, a: Path, b: Path
 ) -> None:
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.makedirs("/inbox/job")
         vol.mkdir("/done")
         vol.write_bytes("/inbox/job/x", b"photo")
@@ -303,7 +303,7 @@ def test_removing_the_old_place_of_a_folder_that_was_moved_by_hand_spares_the_ne
     (one / new).parent.mkdir(exist_ok=True)
     (one / "inbox/job").rename(one / new)
     (one / new / "y").write_bytes(b"new")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         if by == "listing":
             vol.rmtree("/inbox")
         else:
@@ -315,7 +315,7 @@ def test_removing_the_old_place_of_a_folder_that_was_moved_by_hand_spares_the_ne
 
 @pytest.mark.parametrize("moved", "ab")
 def test_folders_that_were_moved_into_each_other_by_hand_stand_at_one_place(moved: str, a: Path, b: Path) -> None:
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         for path in ("/one", "/two/three", "/four", "/removed/deep"):
             vol.makedirs(path)
             vol.write_bytes(f"{path}/x", b"photo")
@@ -324,7 +324,7 @@ def test_folders_that_were_moved_into_each_other_by_hand_stand_at_one_place(move
     os.renames(disk / "two", disk / "four/other/two")
     (disk / "four/new").rename(disk / "four/other/two/three/new")
     shutil.rmtree(disk / "removed")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert [vol.exists(path) for path in ("/two/three", "/one", "/removed/deep/x")] == [False, False, True]
     paths = ("four/x", "four/other/two/three/x", "four/other/two/three/new/one/x", "removed/deep/x")
     assert healed(a, b, full=True) == dict.fromkeys(paths, b"photo")
@@ -337,17 +337,17 @@ def test_a_folder_that_a_heal_moves_while_its_old_path_is_looked_up_is_gone_from
         await afr.heal(full=True)
         return await way_up(afr, *args)
 
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.mkdir("/old")
     os.renames(a / "old", a / "made/old")
     monkeypatch.setattr(crawl, "way_up", after_a_heal)
-    with mirror(a, b) as vol, pytest.raises(FileNotFoundError):
+    with open_disk_mirror(a, b) as vol, pytest.raises(FileNotFoundError):
         vol.write_bytes("/old/y", b"")
 
 
 @pytest.fixture
 def with_folder(a: Path, b: Path) -> tuple[Path, Path]:
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         for name in "dpq":
             vol.mkdir(f"/{name}")
             vol.write_bytes(f"/{name}/{name}", b"photo")
@@ -365,7 +365,7 @@ def test_a_folder_is_moved_by_hand_on_a_copy_that_then_misses_another_name(
 ) -> None:
     a, b = with_folder
     (a / "d").rename(a / new)
-    with away(a), mirror(a, b) as vol:
+    with away(a), open_disk_mirror(a, b) as vol:
         vol.unlink("/old") if also == "removed" else vol.write_bytes("/new", b"new")
     stays = STAYS | {"new": b"new"} if also == "made" else {"p/p": b"photo", "q/q": b"photo"}
     assert healed(a, b, full=True) == {f"{new}/d": b"photo"} | stays
@@ -377,7 +377,7 @@ def test_a_folder_that_the_volume_has_moved_meanwhile_is_where_the_volume_put_it
     with_folder: tuple[Path, Path], by_volume: str, by_hand: str
 ) -> None:
     a, b = with_folder
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.rename("/d", f"/{by_volume}")
     (b / "d").rename(b / by_hand)
     assert healed(a, b, full=True) == {f"{by_volume}/d": b"photo"} | STAYS
@@ -389,7 +389,7 @@ def test_a_folder_that_was_moved_on_each_copy_while_the_other_was_away_has_the_l
 ) -> None:
     a, b = with_folder
     for absent, place in zip((b, a), places, strict=True):
-        with away(absent), mirror(a, b) as vol:
+        with away(absent), open_disk_mirror(a, b) as vol:
             vol.rename("/d", f"/{place}")
     assert healed(a, b) == {f"{places[1]}/d": b"photo"} | STAYS
 
@@ -397,10 +397,10 @@ def test_a_folder_that_was_moved_on_each_copy_while_the_other_was_away_has_the_l
 def test_a_conflict_is_one_also_where_a_copy_has_missed_another_name(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     as_a_new_file(a / "x", b"edited")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"edited"
     (b / "y").write_bytes(b"on b")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/y") == b"on b"
         assert conflicts(heal(vol)) == ["/x"]
         assert vol.listdir("/") == ["x", "y"]
@@ -413,7 +413,7 @@ def test_a_conflict_is_one_also_where_a_copy_has_missed_another_name(a: Path, b:
 def test_symlinks_that_lead_to_different_places_are_a_conflict(a: Path, b: Path, right: str) -> None:
     for disk, target in ((a, "on a"), (b, "on b")):
         (disk / "x").symlink_to(target)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert conflicts(heal(vol, full=True)) == ["/x"]
         heal(vol, resolve=f"source={right}")
         assert heal(vol, full=True).clean
@@ -424,12 +424,12 @@ def test_symlinks_that_lead_to_different_places_are_a_conflict(a: Path, b: Path,
 
 
 def test_a_directory_of_which_a_copy_lacks_names_is_removed_before_a_heal(a: Path, b: Path) -> None:
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         vol.write_bytes("/d/x", b"old")
-    with away(a), mirror(a, b) as vol:
+    with away(a), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/d/y", b"new")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.rmtree("/d")
     assert healed(a, b) == {}
 
@@ -439,9 +439,9 @@ def test_what_somebody_put_at_a_name_of_the_volume_outlives_what_stood_there(a: 
     """The copy has missed another change in that directory, so the heal does not trust its names. The file is saved
     between the lookup and the change, as it can be below a mount."""
     synced(a, b, x=b"old", y=b"old too")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/z", b"new")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         afr = vol.graph.top
         x, y = (vol._portal.call(vol._wrapped._paths.find, path).loc for path in ("/x", "/y"))
         as_a_new_file(b / "x", b"by hand")
@@ -462,11 +462,11 @@ def test_what_somebody_put_at_a_name_of_the_volume_outlives_what_stood_there(a: 
 
 def test_a_file_that_was_moved_to_a_name_where_the_other_copy_made_one_is_a_conflict(a: Path, b: Path) -> None:
     synced(a, b, f=b"old")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.rename("/f", "/g")
-    with away(a), mirror(a, b) as vol:
+    with away(a), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/g", b"new")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert conflicts(vol.heal()) == ["/g"]
     assert sorted(healed(a, b, resolve="source=a").values()) == [b"new", b"old"]
 
@@ -474,7 +474,7 @@ def test_a_file_that_was_moved_to_a_name_where_the_other_copy_made_one_is_a_conf
 @pytest.mark.parametrize("then", ["removed", "written", "replaced"])
 def test_a_new_time_that_a_copy_has_missed_is_no_edit_of_a_person(a: Path, b: Path, then: str) -> None:
     synced(a, b, f=b"old")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.utime("/f", (1e9, 1e9))
         if then == "removed":
             vol.unlink("/f")
@@ -489,7 +489,7 @@ def test_a_new_time_that_a_copy_has_missed_is_no_edit_of_a_person(a: Path, b: Pa
 def test_an_edit_of_a_person_outlasts_a_new_time_and_a_removal(a: Path, b: Path) -> None:
     synced(a, b, f=b"old")
     (b / "f").write_bytes(b"a person's work")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.utime("/f", (1e9, 1e9))
         vol.unlink("/f")
     assert healed(a, b) == {"f": b"a person's work"}
@@ -508,7 +508,7 @@ def test_a_listing_gives_no_gfid_of_a_file_that_one_copy_has_at_another_name(
     async def attributes(afr: Afr) -> dict[bytes, bool]:
         return {each.name: bool(each.iatt) for each in await entries_of(afr, Call(), ROOT_GFID, attributes=True)}
 
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         for name in ("/m", "/other"):
             vol.write_bytes(name, b"precious")
         disk = a if renamed_on == "a" else b
@@ -518,7 +518,7 @@ def test_a_listing_gives_no_gfid_of_a_file_that_one_copy_has_at_another_name(
 
 @pytest.mark.parametrize("new", ["a-backup", "z-backup"])
 def test_a_file_that_is_open_keeps_its_name_when_a_heal_finds_a_rename_by_hand(a: Path, b: Path, new: str) -> None:
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/m", b"precious")
         with vol.open("/m", "r+b") as file:
             advance_file_clock()
@@ -540,7 +540,7 @@ def test_a_lookup_sees_that_another_heal_has_parted_a_renamed_file(
     synced(a, b, x=b"precious")
     (b / "x").rename(b / "x.old")
     monkeypatch.setattr(crawl.Crawler, "settle", after_another_heal)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"new")
     assert healed(a, b, full=True) == {"x": b"new", "x.old": b"precious"}
 
@@ -549,15 +549,15 @@ def test_a_lookup_sees_that_another_heal_has_parted_a_renamed_file(
 @pytest.mark.parametrize("new", ["d/0.old", "backup"], ids=["in its folder", "in another folder"])
 def test_what_was_renamed_on_a_disk_that_was_away_is_not_overwritten(a: Path, b: Path, new: str, size: int) -> None:
     old, names = b"o" * size, [f"d/{number}" for number in range(3)]
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         for name in names:
             vol.write_bytes(name, old)
     (b / names[0]).rename(b / new)
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         for name in names:
             vol.write_bytes(name, b"new")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.heal().clean
     assert files(b) == {**dict.fromkeys(names, b"new"), new: old}
     assert healed(a, b, full=True) == {**dict.fromkeys(names, b"new"), new: old}
@@ -565,13 +565,13 @@ def test_what_was_renamed_on_a_disk_that_was_away_is_not_overwritten(a: Path, b:
 
 @pytest.mark.parametrize("new", ["keep", "other/keep"], ids=["in its folder", "in another folder"])
 def test_a_folder_that_was_renamed_on_a_disk_that_was_away_keeps_its_files(a: Path, b: Path, new: str) -> None:
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.makedirs("/trip/day")
         vol.mkdir("/other")
         for name in ("/trip/1", "/trip/day/2", "/other/3"):
             vol.write_bytes(name, b"photo")
     (b / "trip").rename(b / new)
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.rmtree("/trip")
     assert healed(a, b, full=True) == dict.fromkeys((f"{new}/1", f"{new}/day/2", "other/3"), b"photo")
 
@@ -579,7 +579,7 @@ def test_a_folder_that_was_renamed_on_a_disk_that_was_away_keeps_its_files(a: Pa
 @pytest.mark.parametrize("looked_at", [False, True])
 def test_a_folder_that_was_moved_out_of_a_brick_is_no_part_of_it(a: Path, b: Path, looked_at: bool) -> None:
     names = ("trip/1", "trip/2", "trip/day/3")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.makedirs("/trip/day")
         for name in names:
             vol.write_bytes(name, b"photo")
@@ -587,10 +587,10 @@ def test_a_folder_that_was_moved_out_of_a_brick_is_no_part_of_it(a: Path, b: Pat
     archive.mkdir()
     (b / "trip").rename(archive / "trip")
     if looked_at:
-        with mirror(a, b) as vol:
+        with open_disk_mirror(a, b) as vol:
             vol.listdir("/trip")
     healed(a, b, full=True)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         for name in names:
             vol.write_bytes(name, b"new")
     assert files(archive) == dict.fromkeys(names, b"photo")
@@ -607,7 +607,7 @@ def test_files_that_were_moved_by_hand_into_a_new_folder_are_files_of_their_own(
     for name in "xy":
         (disk / name).rename(disk / "best" / name)
     healed(a, b, full=True)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"new")
     assert healed(a, b) == {"x": b"new", **dict.fromkeys(("y", "best/x", "best/y"), b"precious")}
 
@@ -623,12 +623,12 @@ def test_a_name_that_a_copy_has_missed_costs_no_more_if_it_has_missed_many(
     cost = []
     for count in (10, 40):
         here, there, names = f"/here-{count}", f"/there-{count}", [str(number) for number in range(count)]
-        with mirror(a, b) as vol:
+        with open_disk_mirror(a, b) as vol:
             for folder in (here, there):
                 vol.mkdir(folder)
                 for name in names:
                     vol.write_bytes(f"{folder}/{name}", b"old")
-        with away(b), mirror(a, b) as vol:
+        with away(b), open_disk_mirror(a, b) as vol:
             for name in names:
                 if missed == "made":
                     vol.write_bytes(f"{here}/{name}-new", b"new")
@@ -637,7 +637,7 @@ def test_a_name_that_a_copy_has_missed_costs_no_more_if_it_has_missed_many(
                 else:
                     new = name if missed == "replaced" else f"{name}-new"
                     vol.rename(f"{here if missed == 'renamed' else there}/{name}", f"{here}/{new}")
-        with mirror(a, b) as vol:
+        with open_disk_mirror(a, b) as vol:
             steps.clear()
             for entry in vol.scandir(here):
                 vol.read_bytes(entry.path)
@@ -660,26 +660,26 @@ def test_a_file_that_a_person_and_the_volume_have_both_moved_is_two_files(
     a: Path, b: Path, kept: str, first: str
 ) -> None:
     synced(a, b, draft=b"precious")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.mkdir("/e")
     (b / "draft").rename(b / kept)
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.rename("/draft", "/e/final")
     if first == "heal":
         healed(a, b)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/e/final", b"new")
     assert healed(a, b, full=True) == {"e/final": b"new", kept: b"precious"}
 
 
 def test_a_file_that_a_person_has_moved_to_a_folder_without_marks_is_a_file_of_its_own(a: Path, b: Path) -> None:
     synced(a, b, draft=b"precious")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.mkdir("/e")
     (b / "draft").rename(b / "e/keep")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.rename("/draft", "/final")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.heal()
         vol.write_bytes("/final", b"new")
     assert healed(a, b, full=True) == {"final": b"new", "e/keep": b"precious"}
@@ -696,13 +696,13 @@ def test_of_three_copies_one_has_a_file_at_another_name_and_one_at_none(a: Path,
 def test_a_file_that_one_copy_has_written_and_the_other_renamed(a: Path, b: Path, first: bool) -> None:
     synced(a, b, x=b"old")
     writer, renamer = (a, b) if first else (b, a)
-    with away(renamer), mirror(a, b) as vol:
+    with away(renamer), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"new and longer")
-    with away(writer), mirror(a, b) as vol:
+    with away(writer), open_disk_mirror(a, b) as vol:
         vol.rename("/x", "/y")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/y") == b"new and longer"
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert [entry.stat().st_size for entry in vol.scandir("/")] == [14]
         with vol.open("/y", "ab") as file:
             file.write(b"!")
@@ -728,7 +728,7 @@ def test_a_new_file_that_is_renamed_on_its_disk_stops_no_heal(
                 (a / "x.part").rename(a / "x")
         return found
 
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         monkeypatch.setattr(module, step, then_renamed)
         if module is listing:
             (afr,) = vol.graph.find(Afr)

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.commands import Run
 from tests.support.mirrors import disk_mirror
-from tests.support.scenarios.histories import SAVING, Save, away, common, files, healed, mirror, synced
+from tests.support.scenarios.histories import SAVING, Save, away, common, files, healed, open_disk_mirror, synced
 from tests.support.scenarios.serving import Served, mirror_of
 from tests.support.waiting import HANG_SECONDS
 from volgraph import VolumeSync
@@ -29,7 +29,7 @@ def replace(vol_disks: tuple[Path, Path], disk: Path) -> Path:
     """Put an empty disk in, and fill it. Returns the old one."""
     old = disk.rename(disk.with_suffix(".drawer"))
     disk.mkdir()
-    with mirror(*vol_disks) as vol:
+    with open_disk_mirror(*vol_disks) as vol:
         assert vol.heal(accept=disk.name).clean
     return old
 
@@ -37,12 +37,12 @@ def replace(vol_disks: tuple[Path, Path], disk: Path) -> Path:
 @pytest.fixture
 def first_b(a: Path, b: Path) -> Path:
     """The first disk of `b`. Since then a photo was changed, and others were removed, so it has more files."""
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.mkdir("/trip")
     synced(a, b, photo=b"old", gone=b"gone", gone_too=b"gone")
     drawer = replace((a, b), b)
     replace((a, b), a)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/photo", b"NEW")
         vol.unlink("/gone")
         vol.unlink("/gone_too")
@@ -57,7 +57,7 @@ def put_back(old: Path, disk: Path) -> None:
 
 def test_it_is_kept_out_and_the_volume_goes_on_with_the_disk_of_today(a: Path, b: Path, first_b: Path) -> None:
     put_back(first_b, b)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/photo") == b"NEW"
         assert "another disk has taken its place since" in vol.status().health[0]
         assert vol.heal(accept="b").clean
@@ -67,7 +67,7 @@ def test_it_is_kept_out_and_the_volume_goes_on_with_the_disk_of_today(a: Path, b
 
 def test_it_is_kept_out_at_the_place_of_another_copy_too(a: Path, b: Path, first_b: Path) -> None:
     put_back(first_b, a)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/photo") == b"NEW"
         assert vol.heal(accept="a").clean
     assert common(a, b)["photo"] == b"NEW"
@@ -99,7 +99,7 @@ def test_status_takes_the_disk_of_today_for_the_right_one_though_it_has_fewer_fi
 ) -> None:
     """Most programs save a file anew: then the disks have only directories in common."""
     if not has_the_file:
-        with mirror(a, b) as vol:
+        with open_disk_mirror(a, b) as vol:
             save_anew(vol, b"NEWEST")
     put_back(first_b, b)
     no_id_of_the_past(a)
@@ -147,7 +147,7 @@ def only_the_old_disk(request: pytest.FixtureRequest, a: Path, b: Path) -> Path:
     """`a` alone has the new photo. Then `b` alone is mounted, with an empty directory at the place of `a`. Returns the
     disk of `a`."""
     synced(a, b, photo=b"old", gone=b"gone")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         request.param(vol, b"NEW")
         vol.unlink("/gone")
     disk = a.rename(a.with_suffix(".disk"))
@@ -156,7 +156,7 @@ def only_the_old_disk(request: pytest.FixtureRequest, a: Path, b: Path) -> Path:
 
 
 def test_status_says_first_that_the_disk_may_not_be_mounted(a: Path, b: Path, only_the_old_disk: Path) -> None:
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         health = vol.health("m.vol")
         (warning,) = vol._portal.call(missing_copies, vol.graph)
     for told in (health.sentence, warning):
@@ -168,21 +168,21 @@ def test_status_says_first_that_the_disk_may_not_be_mounted(a: Path, b: Path, on
 
 
 def test_the_newer_file_wins_though_the_mount_point_was_accepted(a: Path, b: Path, only_the_old_disk: Path) -> None:
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="a").clean
         vol.write_bytes("/later", b"made meanwhile")
     put_back(only_the_old_disk, a)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="a").clean
     assert common(a, b) == {"photo": b"NEW", "gone": b"gone", "later": b"made meanwhile"}
 
 
 def test_both_versions_are_kept_if_each_disk_has_changed_the_file(a: Path, b: Path, only_the_old_disk: Path) -> None:
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="a").clean
         vol.write_bytes("/photo", b"today's")
     put_back(only_the_old_disk, a)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="a").clean
     assert common(a, b) == {"photo": b"today's", "photo.conflict-a": b"NEW", "gone": b"gone"}
 
@@ -193,12 +193,12 @@ def test_what_was_removed_before_the_replacement_comes_back_alike(
     a: Path, b: Path, changed: bool, as_whole: bool
 ) -> None:
     """An album is no husk: a photo in it is back as one beside it is."""
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.makedirs("/album/inner")
     photos = ("single", "album/one", "album/two", "album/inner/three")
     synced(a, b, kept=b"kept", **dict.fromkeys(photos, b"old"))
     old = b.rename(b.with_suffix(".drawer"))
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         for photo in photos if changed else ():
             vol.write_bytes(f"/{photo}", b"newer")
         if as_whole:
@@ -206,12 +206,12 @@ def test_what_was_removed_before_the_replacement_comes_back_alike(
         vol.unlink("/single")
         vol.rmtree("/trash" if as_whole else "/album")
     b.mkdir()
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
     assert common(a, b) == {"kept": b"kept"}
 
     put_back(old, b)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
     assert common(a, b) == {"kept": b"kept", **dict.fromkeys(photos, b"old")}
 

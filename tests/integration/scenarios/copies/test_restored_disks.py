@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.scenarios.file_clock import advance_file_clock
-from tests.support.scenarios.histories import SAVING, Save, away, common, files, mirror, synced
+from tests.support.scenarios.histories import SAVING, Save, away, common, files, open_disk_mirror, synced
 from volgraph.graph.last_equal import REST_NS
 from volgraph.graph.missed import ALIKE_NS, CLOCKS_DIFFER_NS
 from volgraph.healing import accept, forget
@@ -36,29 +36,29 @@ def test_a_file_that_was_moved_before_and_after_the_restore_has_one_place(a: Pat
     """The record says of the disk only what it missed since it was put in."""
     synced(a, b, x=b"old")
     backup = saved(b)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         vol.rename("/x", "/d/x")
         vol.write_bytes("/x", b"another")
     restored(backup, b)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.rename("/d/x", "/y")
     restored(backup, b)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
     assert common(a, b) == {"d/": b"", "x": b"another", "y": b"old"}
 
 
 def test_a_file_that_was_written_before_and_after_the_restore_has_one_version(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
     backup = saved(b)
     synced(a, b, x=b"longer than before")
     restored(backup, b)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"new")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.rename("/x", "/d/x")
         assert vol.heal(accept="b").clean
     assert common(a, b) == {"d/x": b"new"}
@@ -69,10 +69,10 @@ def test_one_backup_can_be_restored_again_and_again(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     backup = saved(b)
     for data in (b"new", b"newer", b"newest"):
-        with mirror(a, b) as vol:
+        with open_disk_mirror(a, b) as vol:
             vol.write_bytes("/x", data)
         restored(backup, b)
-        with mirror(a, b) as vol:
+        with open_disk_mirror(a, b) as vol:
             assert "an older state of itself" in vol.status().health[0]
             assert vol.heal(accept="b").clean
         assert common(a, b) == {"x": data}
@@ -82,11 +82,11 @@ def test_one_backup_can_be_restored_again_and_again(a: Path, b: Path) -> None:
 def test_an_old_disk_leaves_nothing_beside_files_that_were_saved_anew_since(a: Path, b: Path, returns: str) -> None:
     def save(text: bytes) -> None:
         """As most programs do."""
-        with mirror(a, b) as vol:
+        with open_disk_mirror(a, b) as vol:
             vol.write_bytes("/d/saving", text)
             vol.rename("/d/saving", "/d/x")
 
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         vol.write_bytes("/d/edited", b"old")
     save(b"first")
@@ -95,14 +95,14 @@ def test_an_old_disk_leaves_nothing_beside_files_that_were_saved_anew_since(a: P
     if returns == "after its successor":
         shutil.rmtree(b)
         b.mkdir()
-        with mirror(a, b) as vol:
+        with open_disk_mirror(a, b) as vol:
             assert vol.heal(accept="b").clean
         save(b"third")
     restored(backup, b)
     edited = b / "d/edited"
     edited.write_bytes(b"by a person")
     os.utime(edited, (time.time() + 60, time.time() + 60))
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         (why,) = vol.status().health
         assert ("an older state of itself" if returns == "as a backup" else "put that disk back or") in why
         assert vol.heal(accept="b").clean
@@ -115,11 +115,11 @@ def test_an_old_disk_leaves_nothing_beside_files_that_were_saved_anew_since(a: P
 def test_moves_and_restores_in_any_order_make_no_conflict(a: Path, b: Path, seed: int) -> None:
     rng = random.Random(seed)
     synced(a, b, x=b"old")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
     backup = saved(b)
     for number in range(12):
-        with mirror(a, b) as vol:
+        with open_disk_mirror(a, b) as vol:
             there = sorted(name for name in files(a) if not name.endswith("/"))
             old, new = rng.choice(there), rng.choice(["x", "y", "d/x", "d/y"])
             if new in there:
@@ -130,7 +130,7 @@ def test_moves_and_restores_in_any_order_make_no_conflict(a: Path, b: Path, seed
         if rng.random() < 0.5:
             restored(backup, b)
         if rng.random() < 0.4:
-            with mirror(a, b) as vol:
+            with open_disk_mirror(a, b) as vol:
                 before = files(a)
                 out = "kept out" in "".join(vol.status().health)
                 assert vol.heal(accept="b" if out else None, verify=True).clean
@@ -140,14 +140,14 @@ def test_moves_and_restores_in_any_order_make_no_conflict(a: Path, b: Path, seed
 def test_a_disk_that_was_forgotten_leaves_only_edits_beside(a: Path, b: Path) -> None:
     synced(a, b, edited=b"old", changed=b"old", saved=b"old", same=b"same")
     with away(b):
-        with mirror(a, b) as vol:
+        with open_disk_mirror(a, b) as vol:
             vol._portal.call(forget, vol.graph, "b")
-        with mirror(a) as vol:
+        with open_disk_mirror(a) as vol:
             vol.write_bytes("/changed", b"new")
             vol.write_bytes("/saving", b"new")
             vol.rename("/saving", "/saved")
     (b / "edited").write_bytes(b"by a person")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/edited", b"new")
         assert vol.heal(accept="b").clean
     now = {"edited": b"new", "changed": b"new", "saved": b"new", "same": b"same"}
@@ -181,7 +181,7 @@ def test_an_edit_on_an_old_disk_is_kept_though_the_volume_has_changed_the_file_l
         os.removexattr(backup, USED)
     (put_back if returns == "itself" else restored)(backup, b)
     save(b / "edited", b"by a person")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         for name in ("edited", "changed"):
             vol.write_bytes(f"/{name}", b"today's")
         vol.write_bytes("/saving", b"anew")
@@ -205,7 +205,7 @@ def test_a_file_that_is_restored_after_its_handle_is_not_an_edit(a: Path, b: Pat
     advance_file_clock()
     (b / "changed").chmod((b / "changed").stat().st_mode)  # as if cp had linked it last
     (b / "added").write_bytes(b"modifies the directory")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
     assert common(a, b) == {"added": b"modifies the directory", "changed": b"today's"}
 
@@ -221,7 +221,7 @@ def test_an_edit_with_an_old_time_is_kept_from_a_disk_that_was_not_copied(a: Pat
     before = (b / "x").stat().st_mtime_ns
     (b / "x").write_bytes(b"by a person")
     os.utime(b / "x", ns=(before, before))
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"new")
         assert vol.heal(accept="b").clean
     assert common(a, b) == {"x": b"new", "x.conflict-b": b"by a person", "y": b"new"}
@@ -242,7 +242,7 @@ COPYING = {
 def test_an_edit_with_an_old_time_is_kept_from_a_disk_that_was_restored_by_copying(a: Path, b: Path, tool: str) -> None:
     if shutil.which(tool) is None:
         pytest.skip(f"there is no {tool} here")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         for folder in ("/d", "/e"):
             vol.mkdir(folder)
             for name in "xyz":
@@ -254,7 +254,7 @@ def test_an_edit_with_an_old_time_is_kept_from_a_disk_that_was_restored_by_copyi
     advance_file_clock()
     (b / "d/x").write_bytes(b"by a person")
     os.utime(b / "d/x", (1e9, 1e9))
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         for name in ("d/x", "d/y", "e/x"):
             vol.write_bytes(f"/{name}", b"new")
         assert vol.heal(accept="b").clean
@@ -285,7 +285,7 @@ def test_a_disk_of_which_most_files_were_touched_after_it_was_restored_leaves_no
     advance_file_clock()
     for name in names[:touched]:
         (b / name).chmod(0o600)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
     beside = names[:touched] if touched == 5 else []
     assert common(a, b) == dict.fromkeys(names, b"new") | {f"{name}.conflict-b": b"old" for name in beside}
@@ -299,11 +299,11 @@ def test_what_the_volume_wrote_on_a_restored_disk_alone_is_kept(a: Path, b: Path
     for number in range(5):
         synced(a, b, y=b"%d" % number)
     restored(backup, b)
-    with away(a), mirror(a, b) as vol:
+    with away(a), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/saving" if anew else "/x", b"a day's work")
         if anew:
             vol.rename("/saving", "/x")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"today's")
         assert vol.heal(accept="b").clean
     assert common(a, b) == {"x": b"today's", "x.conflict-b": b"a day's work", "y": b"4"}
@@ -316,12 +316,12 @@ def test_a_backup_without_xattrs_leaves_little_beside(a: Path, b: Path, knows: s
     synced(a, b, changed=b"old", saved=b"old, too", same=b"same", edited=b"old")
     if knows == "the last comparison":
         advance_file_clock(REST_NS)  # of a file that has just been written nothing is remembered
-        with mirror(a, b) as vol:
+        with open_disk_mirror(a, b) as vol:
             assert vol.heal(verify=True).clean
     backup = saved(b)
     shutil.rmtree(b)
     advance_file_clock(CLEARLY_LATER_NS)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/changed", b"new")
         vol.write_bytes("/edited", b"new")
         vol.write_bytes("/saving", b"new, too")
@@ -329,7 +329,7 @@ def test_a_backup_without_xattrs_leaves_little_beside(a: Path, b: Path, knows: s
     times = ["--preserve=timestamps"] if knows == "the times" else []
     subprocess.run(["cp", "-r", "--no-preserve=xattr", *times, backup, b], check=True)
     (b / "edited").write_bytes(b"by a person")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
     found = common(a, b)
     now = {"changed": b"new", "saved": b"new, too", "same": b"same", "edited": b"new"}
@@ -342,14 +342,14 @@ def test_a_backup_without_xattrs_leaves_little_beside(a: Path, b: Path, knows: s
 def test_a_backup_without_xattrs_and_times_never_hides_what_the_volume_has(a: Path, b: Path, looked_up: bool) -> None:
     """The mirror went on meanwhile, so nothing is on record that the disk has missed. `looked_up`: a program reads the
     files before the heal comes to them."""
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         vol.symlink("same", "/d/link")
     old = {"d/f": b"old", "d/longer": b"longer than now", "d/kind": b"a file", "d/same": b"same"}
     synced(a, b, **old)
     backup = saved(b)
     now = {"d/f": b"now", "d/longer": b"longer", "d/same": b"same"}
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         for name, data in now.items():
             vol.write_bytes(f"/{name}", data)
         vol.chmod("/d/same", 0o640)
@@ -359,7 +359,7 @@ def test_a_backup_without_xattrs_and_times_never_hides_what_the_volume_has(a: Pa
         vol.symlink("f", "/d/link")
     shutil.rmtree(b)
     subprocess.run(["cp", "-r", "--no-preserve=all", backup, b], check=True)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         if looked_up:
             vol._portal.call(accept, vol.graph, "b")
             assert {name: vol.read_bytes(f"/{name}") for name in now} == now
@@ -376,7 +376,7 @@ def test_a_backup_without_xattrs_and_times_never_hides_what_the_volume_has(a: Pa
 
 def test_an_edit_with_an_old_time_is_kept_though_a_folder_was_renamed_on_the_restored_disk(a: Path, b: Path) -> None:
     """The repair of the folder's handle changes the time by which the edit is told."""
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.makedirs("/x/album")
         vol.mkdir("/docs")
         vol.write_bytes("/docs/f", b"old")
@@ -388,7 +388,7 @@ def test_an_edit_with_an_old_time_is_kept_though_a_folder_was_renamed_on_the_res
     os.utime(b / "docs/f", (10**9, 10**9))
     advance_file_clock()
     (b / "x/album").rename(b / "x/renamed")
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.heal(accept="b")
     assert b"my edit" in common(a, b).values()
 
@@ -396,8 +396,8 @@ def test_an_edit_with_an_old_time_is_kept_though_a_folder_was_renamed_on_the_res
 def test_a_rename_that_an_accept_undoes_is_told(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     backup = saved(b)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.rename("/x", "/y")
     restored(backup, b)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert "y: on b it was called x" in [item.reason for item in vol.heal(accept="b").healed]

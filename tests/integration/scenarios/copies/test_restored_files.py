@@ -11,17 +11,17 @@ from pathlib import Path
 import pytest
 
 from tests.support.cases import soak
-from tests.support.scenarios.histories import away, conflicts, files, healed, mirror
+from tests.support.scenarios.histories import away, conflicts, files, healed, open_disk_mirror
 
 YESTERDAY = time.time() - 86400
 LONGER, SAME_SIZE = b"of today", b"today!"  # compared with the backup
 
 
 def backup_while_away(first: Path, *others: Path) -> Path:
-    with mirror(first, *others) as vol:
+    with open_disk_mirror(first, *others) as vol:
         vol.mkdir("/d")
         vol.write_bytes("/d/x", b"first")
-    with away(others[-1]), mirror(first, *others) as vol:
+    with away(others[-1]), open_disk_mirror(first, *others) as vol:
         vol.write_bytes("/d/x", b"backup")
         vol.write_bytes("/d/y", b"made meanwhile")
         vol.utime("/d/x", (YESTERDAY, YESTERDAY))
@@ -51,11 +51,11 @@ def test_the_work_of_today_is_not_overwritten(a, b, c, restore, today, copies, r
     disks = (a, b, c)[:copies]
     backup = backup_while_away(*disks)
     require_marks_on(backup / "x")
-    with mirror(*disks) as vol:
+    with open_disk_mirror(*disks) as vol:
         vol.write_bytes("/d/x", today)
         vol.write_bytes("/d/new", b"new")
     restore(backup, a)
-    with mirror(*disks) as vol:
+    with open_disk_mirror(*disks) as vol:
         if reads_first:
             with pytest.raises(OSError) as refusal:
                 vol.read_bytes("/d/x")
@@ -68,21 +68,21 @@ def test_the_work_of_today_is_not_overwritten(a, b, c, restore, today, copies, r
 
 def test_a_file_with_the_same_bytes_is_no_conflict(a: Path, b: Path) -> None:
     backup = backup_while_away(a, b)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/d/x", b"backup")
     anew(backup, a)
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/d/x") == b"backup"
     assert healed(a, b, full=True) == {"d/x": b"backup", "d/y": b"made meanwhile"}
 
 
 def test_a_true_mark_counts_although_the_time_was_set_back(a: Path, b: Path) -> None:
     """As `cp -p` of an old file does."""
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"first")
-    with away(b), mirror(a, b) as vol:
+    with away(b), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"an old photo")
         vol.utime("/x", (YESTERDAY, YESTERDAY))
-    with mirror(a, b) as vol:
+    with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"an old photo"
     assert healed(a, b) == {"x": b"an old photo"}

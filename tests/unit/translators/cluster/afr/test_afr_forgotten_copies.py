@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from tests.support.cluster.bench import afr_of
-from tests.support.cluster.identity_bench import filled, mirror, used
+from tests.support.cluster.identity_bench import filled, mirror_of_stores, used
 from volgraph.graph import State
 from volgraph.translators.cluster.afr.healing.resolving import Policy
 from volgraph.translators.storage.memory import MemoryStore
@@ -20,7 +20,7 @@ NEWER = b"newer, and acknowledged"
 async def with_a_newer_copy_forgotten() -> list[MemoryStore]:
     """Three disks. b1 misses changes; then b2 is lost and b0 is away, and a person forgets b0 and replaces b2."""
     stores = await used(3)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         for name in ("d/same", "d/gone", "d/again"):
             await bench.write(name, b"old")
         with bench.without(1):
@@ -30,14 +30,14 @@ async def with_a_newer_copy_forgotten() -> list[MemoryStore]:
             await bench.unlink("d/again")
             await bench.write("d/again", NEWER)
     stores[2] = MemoryStore()
-    async with mirror(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, off=[0]) as bench:
         await afr_of(bench).take_out("b0")
     return stores
 
 
 async def test_what_a_forgotten_copy_knew_better_is_a_conflict_and_never_overwritten() -> None:
     stores = await with_a_newer_copy_forgotten()
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         afr = afr_of(bench)
         assert afr.state is State.DOWN
         assert afr.known.reasons["b0"] == "it was forgotten and may have newer files"
@@ -68,7 +68,7 @@ async def test_what_a_forgotten_copy_knew_better_is_a_conflict_and_never_overwri
 async def test_an_empty_copy_on_a_new_disk_is_no_version_of_a_conflict() -> None:
     """It is the newest one, and would win."""
     stores = await with_a_newer_copy_forgotten()
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         afr = afr_of(bench)
         await afr.accept("b0")
         await afr.heal(full=True)
@@ -83,9 +83,9 @@ async def test_an_empty_copy_on_a_new_disk_is_no_version_of_a_conflict() -> None
 
 async def test_a_forgotten_copy_that_knew_nothing_better_is_filled() -> None:
     stores = await used(2)
-    async with mirror(stores, off=[1]) as bench:
+    async with mirror_of_stores(stores, off=[1]) as bench:
         await bench.write("d/g", b"new")
         await afr_of(bench).take_out("b1")
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await filled(bench, "b1")
         assert await bench.read("d/g") == b"new"

@@ -14,7 +14,7 @@ import pytest
 
 import volgraph
 from tests.support.cluster.bench import Gate, Switch, afr_of
-from tests.support.cluster.identity_bench import KEY, NAMES, disks, filled, identity, mirror, used
+from tests.support.cluster.identity_bench import KEY, NAMES, disks, filled, identity, mirror_of_stores, used
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
@@ -46,7 +46,7 @@ MOUNT_FIRST = "mount its disk; only if it was replaced"
 
 async def test_at_first_use_each_child_gets_its_own_id_and_those_of_all() -> None:
     stores = disks(3)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert bench.top.state is State.UP
         assert afr_of(bench).copies.up == {0, 1, 2}
         found = [identity(store) for store in stores]
@@ -60,7 +60,7 @@ async def test_at_first_use_each_child_gets_its_own_id_and_those_of_all() -> Non
 
 async def test_first_use_waits_for_every_child_and_names_the_missing_one() -> None:
     stores = disks(2)
-    async with mirror(stores, off=[1]) as bench:
+    async with mirror_of_stores(stores, off=[1]) as bench:
         assert bench.top.state is State.DOWN
         assert bench.top.down_reason == "no copy here is known yet, and a new mirror needs every child: b1 down"
         with pytest.raises(OSError) as caught:
@@ -79,7 +79,7 @@ async def test_a_first_use_ends_however_answers_and_events_of_the_children_cross
     """A child that is a cluster tells of each brick that connects, and is then asked again."""
     for seed in range(100):
         chance, stores = random.Random(seed), disks(count)
-        async with mirror(stores, off=range(count)) as bench:
+        async with mirror_of_stores(stores, off=range(count)) as bench:
             gates = [Gate(switch, "lookup", "setxattr", "fsyncdir") for switch in bench.switches]
             for switch in bench.switches:
                 switch.turn(True)
@@ -100,7 +100,7 @@ async def test_a_first_use_ends_however_answers_and_events_of_the_children_cross
 async def test_empty_mount_points_are_no_new_mirror_for_a_client_that_has_used_the_disks() -> None:
     """First the disk b1 was unmounted, then b0. The files would seem to be gone, and new ones would go elsewhere."""
     first, empty = (await used(2))[0], disks(2)
-    async with mirror([first, empty[1]]) as bench:
+    async with mirror_of_stores([first, empty[1]]) as bench:
         assert afr_of(bench).copies.up == {0}
         bench.switches[0].turn(False)
         assert bench.top.down_reason == (
@@ -127,7 +127,7 @@ async def test_the_next_client_completes_a_first_use_that_was_killed(written: in
         assert (graph.top.state is State.UP) == (written == 3), "two of three know each other by then"
     assert sum(identity(store) is not None for store in stores) == min(written, 3)
 
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).copies.up == {0, 1, 2}
         await bench.write("f", b"x")
         assert bench.images_equal()
@@ -141,7 +141,7 @@ async def test_two_clients_that_start_at_once_give_out_one_set_of_ids(child: int
     switches = [Switch(f"b{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(stores)]
     gate = Gate(switches[child], fop)
     first = Afr("mirror", switches, self_heal_daemon=False)
-    async with Graph(first) as graph, mirror(stores) as second:
+    async with Graph(first) as graph, mirror_of_stores(stores) as second:
         assert gate.busy
         assert not first.settled
         gate.open()
@@ -159,7 +159,7 @@ async def test_two_clients_that_start_at_once_give_out_one_set_of_ids(child: int
 
 async def test_after_first_use_a_mirror_starts_with_a_child_down() -> None:
     stores = await used(2)
-    async with mirror(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, off=[0]) as bench:
         assert bench.top.state is State.UP
         await bench.write("d/f", b"precious")
         bench.switches[0].turn(True)
@@ -173,7 +173,7 @@ async def test_an_empty_mount_point_stays_out_and_deletes_nothing(empty: int, ot
     stores = await used(2)
     kept = stores[empty]
     stores[empty] = MemoryStore()
-    async with mirror(stores, off=[empty] if other_first else [], self_heal_daemon=True) as bench:
+    async with mirror_of_stores(stores, off=[empty] if other_first else [], self_heal_daemon=True) as bench:
         bench.switches[empty].turn(True)
         afr = afr_of(bench)
         assert bench.top.state is State.UP
@@ -189,7 +189,7 @@ async def test_an_empty_mount_point_stays_out_and_deletes_nothing(empty: int, ot
         assert list(bench.bricks[empty].image()) == ["/"]
 
     stores[empty] = kept
-    async with mirror(stores) as bench:  # the right disk is mounted again
+    async with mirror_of_stores(stores) as bench:  # the right disk is mounted again
         assert (await afr_of(bench).heal()).clean
         assert bench.images_equal()
         assert await bench.read("d/g") == b"goes on"
@@ -198,7 +198,7 @@ async def test_an_empty_mount_point_stays_out_and_deletes_nothing(empty: int, ot
 async def test_an_empty_mount_point_does_not_count_for_the_quorum() -> None:
     stores = await used(3)
     stores[0], stores[2] = disks(2)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert bench.top.state is State.DOWN
         reason = "it is not known here: a new disk or an empty mount point?"
         told = [f"{name} is kept out: {reason} ({MOUNT_FIRST}: heal --accept {name})" for name in ("b0", "b2")]
@@ -208,7 +208,7 @@ async def test_an_empty_mount_point_does_not_count_for_the_quorum() -> None:
 async def test_swapped_bricks_stay_out() -> None:
     stores = await used(3)
     stores[1], stores[2] = stores[2], stores[1]
-    async with mirror(stores, quorum_type="none") as bench:
+    async with mirror_of_stores(stores, quorum_type="none") as bench:
         assert afr_of(bench).copies.up == {0}
         assert afr_of(bench).known.reasons == {
             "b1": "it is the copy that belongs at the place of b2",
@@ -222,7 +222,7 @@ async def test_swapped_bricks_stay_out() -> None:
 
 async def test_two_swapped_bricks_of_two_are_no_mirror() -> None:
     stores = await used(2)
-    async with mirror(reversed(stores)) as bench:
+    async with mirror_of_stores(reversed(stores)) as bench:
         assert bench.top.state is State.DOWN
         for name in ("b0", "b1"):
             with pytest.raises(OSError) as caught:
@@ -235,7 +235,7 @@ async def test_a_brick_of_another_volume_stays_out(place: int) -> None:
     stores, others = await used(3), await used(3)
     stores[place] = others[place]
     before = others[place].image()
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).copies.up == {0, 1, 2} - {place}
         assert "does not belong together" in afr_of(bench).known.reasons[f"b{place}"]
         await bench.write("d/f", b"new")
@@ -246,13 +246,13 @@ async def test_a_brick_of_another_volume_stays_out(place: int) -> None:
 async def test_a_brick_of_another_volume_is_not_taken_for_a_copy_that_belongs_at_another_place() -> None:
     """To swap the directories would not help."""
     stores, others = await used(2), await used(2)
-    async with mirror([stores[0], others[0]]) as bench:
+    async with mirror_of_stores([stores[0], others[0]]) as bench:
         assert afr_of(bench).known.reasons["b1"] == "it belongs to other copies than these"
 
 
 async def test_a_brick_of_another_volume_does_not_take_the_place_of_one_that_serves() -> None:
     stores, others = await used(2), await used(2)
-    async with mirror([others[0], stores[1]], off=[0]) as bench:
+    async with mirror_of_stores([others[0], stores[1]], off=[0]) as bench:
         bench.switches[0].turn(True)
         assert bench.top.state is State.UP
         assert afr_of(bench).copies.up == {1}
@@ -294,7 +294,7 @@ async def test_if_a_child_drops_its_id_without_an_error_no_child_is_checked(chil
 
 
 async def test_a_child_that_is_asked_again_stays_known() -> None:
-    async with mirror(disks(2)) as bench:
+    async with mirror_of_stores(disks(2)) as bench:
         for switch in bench.switches:
             switch.rise(ChildChanged(switch))
         assert afr_of(bench).known.checking
@@ -303,7 +303,7 @@ async def test_a_child_that_is_asked_again_stays_known() -> None:
 
 async def test_with_the_option_off_no_id_is_written_and_all_children_take_part() -> None:
     stores = disks(2)
-    async with mirror(stores, off=[1], known_children=False) as bench:
+    async with mirror_of_stores(stores, off=[1], known_children=False) as bench:
         assert bench.top.state is State.UP
         bench.switches[1].turn(True)
         assert afr_of(bench).copies.up == {0, 1}
@@ -347,9 +347,9 @@ async def test_a_root_that_cannot_be_looked_up_is_asked_again(monkeypatch: pytes
 async def test_a_copy_that_is_away_is_down_and_not_kept_out_whatever_other_programs_do() -> None:
     """Another program has changed something meanwhile. No advice says to accept a copy that is only away."""
     stores = await used(3)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         bench.switches[0].turn(False)
-        async with mirror(stores) as other:
+        async with mirror_of_stores(stores) as other:
             await other.write("d/f", b"newer")
         bench.switches[2].turn(False)
         assert bench.top.down_reason == "below quorum: b0, b2 down"
@@ -453,7 +453,7 @@ async def test_applications_neither_see_nor_set_ids() -> None:
         assert await volume.listxattr("/") == []
         with pytest.raises(PermissionError):
             await volume.setxattr("/", KEY, b"x")
-    async with mirror(await used(2)) as bench:
+    async with mirror_of_stores(await used(2)) as bench:
         with pytest.raises(PermissionError):
             await bench.top.setxattr(bench.call, ROOT_LOC, {KEY: b"x"})
         assert KEY not in (await bench.top.getxattr(bench.call, ROOT_LOC, None)).values
@@ -464,7 +464,7 @@ async def test_applications_neither_see_nor_set_ids() -> None:
 async def test_healing_attributes_leaves_ids_alone() -> None:
     stores = await used(2)
     before = [identity(store) for store in stores]
-    async with mirror(stores, off=[1]) as bench:
+    async with mirror_of_stores(stores, off=[1]) as bench:
         await bench.top.setattr(bench.call, ROOT_LOC, NewAttributes(mode=0o700))
         bench.switches[1].turn(True)
         report = await afr_of(bench).heal()
@@ -483,11 +483,11 @@ OTHERS = tuple(bytes([letter]) * 16 for letter in b"uvw")
 async def test_a_copy_that_was_forgotten_stays_out_though_the_spec_still_names_it(forgotten: str) -> None:
     stores = await used(2)
     place = int(forgotten[1])
-    async with mirror(stores, off=[place]) as bench:
+    async with mirror_of_stores(stores, off=[place]) as bench:
         await bench.write("f", b"newer")
         await afr_of(bench).take_out(forgotten)
 
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).copies.up == {1 - place}
         assert forgotten in afr_of(bench).known.reasons
         assert await bench.read("f") == b"newer"
@@ -544,7 +544,7 @@ async def drawer() -> tuple[MemoryStore, MemoryStore, MemoryStore]:
     """The first copy, the second one as it was put into a drawer, and the disk that has taken its place since."""
     first, old = await used(2)
     new = MemoryStore()
-    async with mirror([first, new]) as bench:
+    async with mirror_of_stores([first, new]) as bench:
         await filled(bench, "b1")
         await bench.write("d/f", b"new")
     return first, old, new
@@ -552,7 +552,7 @@ async def drawer() -> tuple[MemoryStore, MemoryStore, MemoryStore]:
 
 async def test_an_old_disk_in_place_of_a_dead_one_is_filled_from_its_successor() -> None:
     _, old, new = await drawer()
-    async with mirror([old, new], quorum_type="none") as bench:
+    async with mirror_of_stores([old, new], quorum_type="none") as bench:
         assert afr_of(bench).copies.up == {1}
         assert "heal --accept b0" in afr_of(bench).known.advice["b0"]
         assert await bench.read("d/f") == b"new"
@@ -565,7 +565,7 @@ async def test_an_old_disk_in_place_of_a_dead_one_is_filled_from_its_successor()
 
 async def test_an_old_disk_at_its_place_does_not_serve_beside_its_successor() -> None:
     _, old, new = await drawer()
-    async with mirror([new, old], quorum_type="none") as bench:
+    async with mirror_of_stores([new, old], quorum_type="none") as bench:
         assert not afr_of(bench).copies.up
         assert afr_of(bench).known.reasons["b1"] == REPLACED
         assert "swap the directories of b0 and b1" in afr_of(bench).known.advice["b0"]
@@ -574,9 +574,9 @@ async def test_an_old_disk_at_its_place_does_not_serve_beside_its_successor() ->
 async def test_the_other_copies_tell_which_disk_is_the_successor() -> None:
     first, old, third = await used(3)
     new = MemoryStore()
-    async with mirror([first, new, third]) as bench:
+    async with mirror_of_stores([first, new, third]) as bench:
         await filled(bench, "b1")
-    async with mirror([old, new, third]) as bench:
+    async with mirror_of_stores([old, new, third]) as bench:
         assert afr_of(bench).copies.up == {1, 2}
 
 
@@ -587,9 +587,9 @@ async def test_an_old_disk_that_comes_back_does_not_serve_a_client_that_has_not_
     """The client runs since before the disk was replaced, and has not seen the new one: it has the old address. The
     copies that know the new one may answer `late`."""
     first, old, third = await used(3)
-    async with mirror([first, old, third]) as bench:
+    async with mirror_of_stores([first, old, third]) as bench:
         bench.switches[1].turn(False)
-        async with mirror([first, MemoryStore(), third]) as other:
+        async with mirror_of_stores([first, MemoryStore(), third]) as other:
             await filled(other, "b1")
         gates = [Gate(bench.switches[number], "lookup") for number in late]
         bench.switches[1].turn(True)

@@ -7,8 +7,7 @@ import pytest
 
 import volgraph
 from tests.support.cluster.bench import afr_of
-from tests.support.cluster.identity_bench import disks
-from tests.support.cluster.identity_bench import mirror as known_mirror
+from tests.support.cluster.identity_bench import disks, mirror_of_stores
 from tests.support.mirrors import disk_mirror
 from volgraph.graph import Graph
 from volgraph.translators import Afr
@@ -84,7 +83,7 @@ async def test_a_conflict_that_waits_for_a_person_does_not_keep_the_rest_from_be
 
 @pytest.mark.both_loops
 async def test_a_heal_that_is_faster_than_the_note_leaves_none() -> None:
-    async with known_mirror(disks(2), self_heal_daemon=False) as bench:
+    async with mirror_of_stores(disks(2), self_heal_daemon=False) as bench:
         await bench.write("f", b"old")
         with bench.without(1):
             await bench.write("f", b"new")

@@ -12,7 +12,7 @@ import anyio
 import pytest
 
 from tests.support.cluster.bench import Bench, Gate, Switch, afr_of
-from tests.support.cluster.identity_bench import disks, filled, mirror, used
+from tests.support.cluster.identity_bench import disks, filled, mirror_of_stores, used
 from tests.support.cluster.lock_play import in_virtual_time
 from volgraph.graph import (
     ROOT_GFID,
@@ -54,7 +54,7 @@ def numbers(store: MemoryStore, name: str = "mirror", count: int = 2) -> list[in
 
 async def written(stores: Sequence[MemoryStore], data: bytes, off: Sequence[int] = ()) -> None:
     """Write a file by a program that ends afterwards."""
-    async with mirror(stores, off) as bench:
+    async with mirror_of_stores(stores, off) as bench:
         await bench.write("d/f", data)
 
 
@@ -70,7 +70,7 @@ async def test_a_copy_that_was_restored_is_neither_read_nor_written_until_it_is_
     backup = deepcopy(stores[place])
     await written(stores, b"today")
     stores[place] = backup
-    async with mirror(stores, self_heal_daemon=True) as bench:
+    async with mirror_of_stores(stores, self_heal_daemon=True) as bench:
         afr = afr_of(bench)
         assert afr.copies.up == set(range(count)) - {place}
         assert afr.known.reasons == {f"b{place}": WHY}
@@ -80,7 +80,7 @@ async def test_a_copy_that_was_restored_is_neither_read_nor_written_until_it_is_
         await afr.heal(full=True)
         assert backup.image() == before
         await filled(bench, f"b{place}")
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).copies.up == set(range(count))
 
 
@@ -89,7 +89,7 @@ async def test_two_of_three_copies_from_one_old_backup_are_no_majority() -> None
     backups = deepcopy(stores[1:])
     await written(stores, b"precious")
     stores[1:] = backups
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert bench.top.state is State.DOWN
         told = [f"{name} is kept out: {WHY} (if it is to be filled: heal --accept {name})" for name in ("b1", "b2")]
         assert bench.top.down_reason == f"below quorum: {'; '.join(told)}"
@@ -103,7 +103,7 @@ async def test_no_child_can_be_filled_from_a_restored_copy() -> None:
     stores = await used(2)
     backup = deepcopy(stores[1])
     await written(stores, b"today")
-    async with mirror([stores[0], backup]) as bench:
+    async with mirror_of_stores([stores[0], backup]) as bench:
         with pytest.raises(OSError, match="none can fill b0") as caught:
             await afr_of(bench).accept("b0")
         assert caught.value.errno == errno.EINVAL
@@ -114,7 +114,7 @@ async def test_copies_that_are_all_restored_from_one_backup_take_part() -> None:
     stores = await used(3)
     backups = deepcopy(stores)
     await written(stores, b"today")
-    async with mirror(backups) as bench:
+    async with mirror_of_stores(backups) as bench:
         assert afr_of(bench).copies.up == {0, 1, 2}
         assert await bench.read("d/f") == b"precious"
 
@@ -123,7 +123,7 @@ async def test_a_copy_that_is_restored_while_a_program_runs_is_found_when_it_com
     stores = await used(2)
     backup = deepcopy(stores[1])
     await written(stores, b"today")
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         with bench.without(1):
             bench.bricks[1].store = backup
         assert afr_of(bench).known.reasons == {"b1": WHY}
@@ -137,7 +137,7 @@ async def test_a_copy_that_is_restored_while_a_program_runs_is_found_when_it_com
 async def test_a_copy_that_is_rolled_back_soon_after_it_came_back_is_found() -> None:
     """Whoever upgrades a server makes a snapshot while it is down, and may put that back minutes later."""
     stores = await used(3)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         with bench.without(1):
             snapshot = deepcopy(stores[1])
         await anyio.sleep(2 * BACK_SECONDS)
@@ -154,12 +154,12 @@ async def test_an_old_copy_that_comes_and_goes_alone_does_not_catch_up() -> None
     stores = await used(2)
     backup = deepcopy(stores[1])
     await written(stores, b"today")
-    async with mirror([stores[0], backup], off=[0]) as bench:
+    async with mirror_of_stores([stores[0], backup], off=[0]) as bench:
         for _ in range(3):
             with bench.without(1):
                 pass
             await anyio.sleep(2 * BACK_SECONDS)
-    async with mirror([stores[0], backup]) as bench:
+    async with mirror_of_stores([stores[0], backup]) as bench:
         assert afr_of(bench).known.reasons == {"b1": WHY}
 
 
@@ -168,9 +168,9 @@ async def test_an_old_copy_that_is_written_alone_does_not_catch_up() -> None:
     backup = deepcopy(stores[1])
     await written(stores, b"today")
     for name in "xyz":
-        async with mirror([stores[0], backup], off=[0]) as bench:
+        async with mirror_of_stores([stores[0], backup], off=[0]) as bench:
             await bench.write(name, b"alone")
-    async with mirror([stores[0], backup]) as bench:
+    async with mirror_of_stores([stores[0], backup]) as bench:
         assert afr_of(bench).known.reasons == {"b1": WHY}
         await afr_of(bench).accept("b1")
         assert (await afr_of(bench).heal(full=True)).clean
@@ -187,17 +187,17 @@ async def test_an_old_copy_does_not_catch_up_beside_a_third_that_was_away(milest
         await written(stores, data, off=[2])
     stores[0] = backup
     for number in range(milestones):
-        async with mirror(stores, off=[1]) as bench:
+        async with mirror_of_stores(stores, off=[1]) as bench:
             await bench.write("other", b"%d" % number)
     if first_back == "with the third":
-        async with mirror(stores, off=[0]) as bench:
+        async with mirror_of_stores(stores, off=[0]) as bench:
             await afr_of(bench).heal()
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).known.reasons == {"b0": WHY}
         await afr_of(bench).heal()
         await afr_of(bench).accept("b0")
         assert (await afr_of(bench).heal(full=True)).clean
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert not afr_of(bench).known.reasons
         assert [await bench.read(path) for path in ("d/f", "other")] == [b"today", b"%d" % (milestones - 1)]
         assert bench.images_equal()
@@ -207,7 +207,7 @@ async def test_copies_that_are_away_by_turns_are_no_older_states() -> None:
     stores = await used(3)
     for pair in itertools.product([(), (0,), (1,), (2,)], repeat=2):
         for off in pair:
-            async with mirror(stores, off) as bench:
+            async with mirror_of_stores(stores, off) as bench:
                 assert not afr_of(bench).known.reasons, pair
                 await afr_of(bench).heal()
                 await bench.write("d/f", b"new")
@@ -220,10 +220,10 @@ async def test_the_others_are_no_older_states_beside_a_copy_that_was_accepted_ju
     await written(stores, b"yesterday")
     stores[0] = backup
     await written(stores, b"today")
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await afr_of(bench).accept("b0")
         killed = deepcopy(stores)
-    async with mirror(killed) as bench:
+    async with mirror_of_stores(killed) as bench:
         assert not afr_of(bench).known.milestones.gone_back
 
 
@@ -233,25 +233,25 @@ async def test_a_restored_copy_that_was_found_out_is_not_used_alone(way_out: str
     backup = deepcopy(stores[1])
     await written(stores, b"today")
     stores[1] = backup
-    async with mirror(stores):
+    async with mirror_of_stores(stores):
         pass
-    async with mirror(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, off=[0]) as bench:
         assert bench.top.state is State.DOWN
         assert "it misses changes that b0 has" in bench.top.down_reason
         if way_out == "forget":
             await afr_of(bench).take_out("b0")
     if way_out != "forget":
         stores[0] = stores[0] if way_out == "accept" else disks(1)[0]
-        async with mirror(stores) as bench:
+        async with mirror_of_stores(stores) as bench:
             await afr_of(bench).accept("b1" if way_out == "accept" else "b0")
             assert (await afr_of(bench).heal(full=True)).clean
-    async with mirror(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, off=[0]) as bench:
         assert await bench.read("d/f") == (b"today" if way_out == "accept" else b"precious")
 
 
 async def replace_first(stores: list[MemoryStore]) -> None:
     stores[0] = disks(1)[0]
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await afr_of(bench).accept("b0")
         assert (await afr_of(bench).heal(full=True)).clean
 
@@ -261,7 +261,7 @@ async def test_a_backup_from_before_the_other_disk_was_replaced_is_the_one_that_
     backup = deepcopy(stores[1])
     await replace_first(stores)
     await written(stores, b"today")
-    async with mirror([stores[0], backup]) as bench:
+    async with mirror_of_stores([stores[0], backup]) as bench:
         assert afr_of(bench).known.reasons == {"b1": WHY}
         await afr_of(bench).accept("b1")
         assert (await afr_of(bench).heal(full=True)).clean
@@ -278,13 +278,13 @@ async def test_a_disk_that_turns_up_keeps_what_a_restored_copy_never_had(fate: s
         await written(stores, b"only on the first")
     found, stores[1] = stores[0], backup if restored else stores[1]
     if "forgotten" in fate:
-        async with mirror(stores, off=[0]) as bench:
+        async with mirror_of_stores(stores, off=[0]) as bench:
             await afr_of(bench).take_out("b0")
     if "replaced" in fate:
         await replace_first(stores)
     await written(stores, b"today", off=[] if "replaced" in fate else [0])
 
-    async with mirror([found, stores[1]]) as bench:
+    async with mirror_of_stores([found, stores[1]]) as bench:
         assert afr_of(bench).copies.up == {1}
         await afr_of(bench).accept("b0")
         assert (await afr_of(bench).heal(full=True)).clean
@@ -298,9 +298,9 @@ async def test_a_forgotten_disk_keeps_its_files_if_the_backup_is_from_before_its
     await written(stores, b"only on the first")
     await replace_first(stores)
     stores[1] = backup
-    async with mirror(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, off=[0]) as bench:
         await afr_of(bench).take_out("b0")
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await afr_of(bench).accept("b0")
         await afr_of(bench).heal(full=True)
     assert b"only on the first" in {each.content for each in stores[0].image().values()}
@@ -308,12 +308,12 @@ async def test_a_forgotten_disk_keeps_its_files_if_the_backup_is_from_before_its
 
 async def test_a_disk_that_went_on_alone_keeps_its_files_if_the_forgotten_one_has_filled_its_successor() -> None:
     stores = await used(2)
-    async with mirror(stores, off=[1]) as bench:
+    async with mirror_of_stores(stores, off=[1]) as bench:
         await afr_of(bench).take_out("b1")
     await written(stores[:1], b"only on the first")
     found = stores[0]
     await replace_first(stores)
-    async with mirror([found, stores[1]]) as bench:
+    async with mirror_of_stores([found, stores[1]]) as bench:
         await afr_of(bench).accept("b0")
         await afr_of(bench).heal(full=True)
     assert b"only on the first" in {each.content for each in found.image().values()}
@@ -321,11 +321,11 @@ async def test_a_disk_that_went_on_alone_keeps_its_files_if_the_forgotten_one_ha
 
 async def test_a_forgotten_disk_keeps_no_copy_out_that_has_come_after_its_time() -> None:
     stores = await used(3)
-    async with mirror(stores, off=[1]) as bench:
+    async with mirror_of_stores(stores, off=[1]) as bench:
         await afr_of(bench).take_out("b1")
     await replace_first(stores)
     stores[2] = disks(1)[0]
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).known.reasons.keys() == {"b1", "b2"}
         await afr_of(bench).accept("b2")
         await filled(bench, "b1")
@@ -335,11 +335,11 @@ async def test_a_program_that_has_seen_the_newer_copy_marks_the_restored_one_wit
     stores = await used(2)
     backup = deepcopy(stores[1])
     await written(stores, b"today")
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         bench.switches[0].turn(False)
         with bench.without(1):
             bench.bricks[1].store = backup
-    async with mirror([stores[0], backup], off=[0]) as bench:
+    async with mirror_of_stores([stores[0], backup], off=[0]) as bench:
         assert "it misses changes that b0 has" in bench.top.down_reason
 
 
@@ -348,9 +348,9 @@ async def test_a_restored_copy_is_accepted_once_a_dead_one_is_forgotten() -> Non
     backup = deepcopy(stores[1])
     await written(stores, b"today")
     stores[1] = backup
-    async with mirror(stores, off=[0], quorum_type="none") as bench:
+    async with mirror_of_stores(stores, off=[0], quorum_type="none") as bench:
         await afr_of(bench).take_out("b0")
-    async with mirror(stores, off=[0], quorum_type="none") as bench:
+    async with mirror_of_stores(stores, off=[0], quorum_type="none") as bench:
         await afr_of(bench).accept("b1")
         assert afr_of(bench).copies.up == {1, 2}
 
@@ -359,10 +359,10 @@ async def test_a_disk_that_is_restored_in_place_does_not_catch_up_at_the_end_of_
     stores = await used(2)
     old = dict(stores[1].inodes[ROOT_GFID].xattrs)
     await written(stores, b"today")
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         stores[1].inodes[ROOT_GFID].xattrs.update(old)
         await bench.write("x", b"x")
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).known.reasons == {"b1": WHY}
 
 
@@ -372,7 +372,7 @@ async def test_a_program_that_keeps_a_mirror_finds_a_disk_that_is_restored_in_pl
     stores = await used(2)
     old = dict(stores[1].inodes[ROOT_GFID].xattrs)
     await written(stores, b"today")
-    async with mirror(stores, self_heal_daemon=True) as bench:
+    async with mirror_of_stores(stores, self_heal_daemon=True) as bench:
         look_for_stale_copies(bench.graph)
         stores[1].inodes[ROOT_GFID].xattrs.update(old)
         await anyio.sleep(10)
@@ -385,7 +385,7 @@ async def test_what_a_disk_has_noted_counts_while_another_one_is_in_its_place(th
     stores = await used(2)
     backup = deepcopy(stores[1])
     await written(stores, b"today")
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         afr = afr_of(bench)
         bench.switches[1].turn(False)
         with bench.without(0):
@@ -407,7 +407,7 @@ async def test_what_a_disk_has_noted_counts_while_another_one_is_in_its_place(th
 
 async def test_a_running_program_does_not_go_on_with_the_disks_of_another_mirror() -> None:
     own, others = await used(2), await used(2)
-    async with mirror(own) as bench:
+    async with mirror_of_stores(own) as bench:
         for stores, state in ((others, State.DOWN), (own, State.UP)):
             with bench.without(0), bench.without(1):
                 for brick, store in zip(bench.bricks, stores, strict=True):
@@ -422,7 +422,7 @@ def test_a_backup_from_a_quiet_time_is_found_soon_after_the_next_change() -> Non
 
 async def restored_after_a_quiet_time() -> None:
     stores = await used(2)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await bench.write("d/f", b"last week")
         await anyio.sleep(3 * PAUSE_SECONDS)
         snapshot = deepcopy(stores[1])
@@ -463,10 +463,10 @@ async def test_a_backup_from_before_a_heal_is_found() -> None:
     stores = await used(2)
     await written(stores, b"today", off=[1])
     backup = deepcopy(stores[1])
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert (await afr_of(bench).heal()).clean
         assert not any(bench.marks())
-    async with mirror([stores[0], backup]) as bench:
+    async with mirror_of_stores([stores[0], backup]) as bench:
         assert afr_of(bench).known.reasons == {"b1": WHY}
 
 
@@ -475,10 +475,10 @@ async def test_a_backup_without_milestones_is_found() -> None:
     for store in stores:
         forget(store)
     backup = deepcopy(stores[1])
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).copies.up == {0, 1}
         await bench.write("d/f", b"today")
-    async with mirror([stores[0], backup]) as bench:
+    async with mirror_of_stores([stores[0], backup]) as bench:
         assert afr_of(bench).known.reasons == {"b1": WHY}
 
 
@@ -497,7 +497,7 @@ def test_a_long_running_program_passes_milestones_after_its_changes(backend: str
 
 async def hours_of_changes() -> None:
     stores = disks(2)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await bench.mkdir("d")
         assert numbers(stores[0]) == [0, 0], "no caller waits for it"
         await anyio.sleep(FIRST_SECONDS + 5)
@@ -521,7 +521,7 @@ async def test_a_disk_that_is_restored_below_a_running_program_is_found_at_the_n
     old = dict(stores[1].inodes[ROOT_GFID].xattrs)
     for _ in range(3):
         await written(stores, b"today")
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         stores[1].inodes[ROOT_GFID].xattrs.update(old)
         await bench.write("d/f", b"x")
         await anyio.sleep(FIRST_SECONDS + 5)
@@ -531,7 +531,7 @@ async def test_a_disk_that_is_restored_below_a_running_program_is_found_at_the_n
 async def test_a_program_that_only_reads_passes_no_milestone() -> None:
     stores = await used(2)
     before = [numbers(store) for store in stores]
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert await bench.read("d/f") == b"precious"
     assert [numbers(store) for store in stores] == before == [[1, 1], [1, 1]]
 
@@ -541,7 +541,7 @@ async def test_a_copy_that_was_down_is_not_kept_out() -> None:
     for _ in range(3):
         await written(stores, b"today", off=[1])
     assert [numbers(store) for store in stores] == [[1, 1], [1, 1]]
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).copies.up == {0, 1}
         assert (await afr_of(bench).heal()).clean
         assert bench.images_equal()
@@ -561,21 +561,21 @@ async def test_no_copy_is_kept_out_after_a_program_was_killed_at_a_milestone(don
         ours = name in ("opendir", "fsyncdir") or (name == "xattrop" and args[2] != XattropKind.ADD_ARRAY)
         return fail(errno.ENOTCONN) if ours and next(steps) >= done else None
 
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await bench.write("d/f", b"precious")
         for switch in bench.switches:
             switch.refuse = dies
     assert next(steps) > done, "it was killed"
     if power:
         bench.bricks[1].crash("synced")
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).copies.up == {0, 1, 2}
         assert afr_of(bench).known.reasons == {}
 
 
 async def test_other_copies_note_a_milestone_only_when_it_is_on_its_own_disk() -> None:
     stores = await used(2)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await bench.write("d/f", b"x")
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "fsyncdir" else None
     assert [numbers(store) for store in stores] == [[2, 1], [2, 2]]
@@ -585,7 +585,7 @@ async def test_a_copy_is_asked_again_if_another_copy_has_noted_a_newer_milestone
     """Another client has passed a milestone. The first child tells that of the second one, before the second one
     does."""
     stores = await used(2)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await written(stores, b"precious")
         gate = Gate(bench.switches[1], "lookup")
         bench.switches[0].rise(ChildChanged(bench.switches[0]))
@@ -618,7 +618,7 @@ async def test_a_late_answer_keeps_no_copy_out(late: int) -> None:
 async def test_of_two_clients_that_pass_milestones_at_once_the_higher_number_stays() -> None:
     """The first client is held back before it can note the new numbers."""
     stores = await used(2)
-    async with mirror(stores) as slow:
+    async with mirror_of_stores(stores) as slow:
         await slow.write("d/f", b"precious")
         afr = afr_of(slow)
         gate = Gate(slow.switches[0], "fsyncdir")
@@ -632,12 +632,12 @@ async def test_of_two_clients_that_pass_milestones_at_once_the_higher_number_sta
 
 async def test_a_child_that_refuses_milestones_takes_part() -> None:
     stores = await used(2)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         bench.switches[1].refuse = lambda name, args: (
             fail(errno.EOPNOTSUPP) if name == "xattrop" and args[2] != XattropKind.ADD_ARRAY else None
         )
         await bench.write("d/f", b"precious")
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).copies.up == {0, 1}
 
 
@@ -645,7 +645,7 @@ async def test_milestones_noted_by_a_copy_of_another_volume_do_not_count() -> No
     stores, others = await used(3), await used(3)
     for _ in range(3):
         await written(others, b"theirs")
-    async with mirror([others[0], *stores[1:]]) as bench:
+    async with mirror_of_stores([others[0], *stores[1:]]) as bench:
         assert afr_of(bench).copies.up == {1, 2}
         assert "does not belong together" in afr_of(bench).known.reasons["b0"]
 
@@ -653,7 +653,7 @@ async def test_milestones_noted_by_a_copy_of_another_volume_do_not_count() -> No
 async def test_healing_attributes_and_applications_leave_milestones_alone() -> None:
     stores = await used(2)
     await written(stores, b"today", off=[1])
-    async with mirror(stores, off=[1]) as bench:
+    async with mirror_of_stores(stores, off=[1]) as bench:
         await bench.top.setattr(bench.call, ROOT_LOC, NewAttributes(mode=0o700))
         with pytest.raises(PermissionError):
             await bench.top.setxattr(bench.call, ROOT_LOC, {key(0): b"x"})

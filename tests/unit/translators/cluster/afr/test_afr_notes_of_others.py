@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.cluster.bench import afr_of
-from tests.support.cluster.identity_bench import filled, mirror, used
+from tests.support.cluster.identity_bench import filled, mirror_of_stores, used
 from volgraph.graph import ROOT_LOC, Call, Loc, XattropKind
 from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY
 from volgraph.translators.features.shard.sizes import SIZE_KEY
@@ -20,11 +20,11 @@ ZEROS, COUNTED = bytes(12), bytes(11) + b"\1"
 async def test_a_new_disk_gets_what_translators_above_keep_on_a_file(key: str) -> None:
     """Without its size, a file that is cut into blocks would end after the first one."""
     stores = await used(3)
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         loc = await bench.find("d/f")
         await bench.top.setxattr(bench.call, loc, {key: b"value"})
     stores[2] = MemoryStore()
-    async with mirror(stores) as bench:
+    async with mirror_of_stores(stores) as bench:
         await filled(bench, "b2")
         assert (await bench.bricks[2].getxattr(Call(), loc, key)).values == {key: b"value"}
 
@@ -40,7 +40,7 @@ async def test_a_new_disk_gets_what_translators_above_keep_on_a_file(key: str) -
 )
 async def test_what_only_some_copies_note_is_no_conflict(key: str, value: bytes) -> None:
     """`gone` was a copy once, and was forgotten. A disk that came later has no record of it."""
-    async with mirror(await used(3)) as bench:
+    async with mirror_of_stores(await used(3)) as bench:
         places: list[Loc] = [ROOT_LOC, await bench.find("d"), await bench.find("d/f")]
         for loc in places:
             for brick in bench.bricks[:2]:
@@ -52,7 +52,7 @@ async def test_what_only_some_copies_note_is_no_conflict(key: str, value: bytes)
 
 
 async def test_marks_of_a_mirror_above_are_not_lost_where_a_copy_lacks_them() -> None:
-    async with mirror(await used(2)) as bench:
+    async with mirror_of_stores(await used(2)) as bench:
         loc = await bench.find("d/f")
         await bench.bricks[1].xattrop(Call(), loc, XattropKind.ADD_ARRAY, {"trusted.afr.above": COUNTED})
         assert (await afr_of(bench).heal(full=True)).clean

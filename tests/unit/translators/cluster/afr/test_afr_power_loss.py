@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from tests.support.cluster.bench import QUIET, Bench, Switch, afr_of
-from tests.support.cluster.identity_bench import mirror as reopened
+from tests.support.cluster.identity_bench import mirror_of_stores
 from tests.support.cluster.power_loss import lose_power, pin
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc
 from volgraph.graph.keys import SUSPECT_KEY
@@ -29,7 +29,7 @@ async def blame(bench: Bench, child: int, gfid: Gfid, other: int, *counters: int
 
 @pytest.mark.parametrize("losers", [(0,), (1,), (0, 1)])
 async def test_bricks_that_lose_power_right_after_their_first_use_are_known_still(losers: tuple[int, ...]) -> None:
-    async with reopened([MemoryStore(), MemoryStore()], **QUIET) as bench:
+    async with mirror_of_stores([MemoryStore(), MemoryStore()], **QUIET) as bench:
         lose_power(bench, *losers)
 
         assert afr_of(bench).copies.up == {0, 1}
@@ -38,9 +38,9 @@ async def test_bricks_that_lose_power_right_after_their_first_use_are_known_stil
 
 async def test_a_child_that_was_accepted_is_known_after_a_loss_of_power() -> None:
     stores = [MemoryStore(), MemoryStore()]
-    async with reopened(stores, **QUIET):
+    async with mirror_of_stores(stores, **QUIET):
         pass
-    async with reopened([stores[0], MemoryStore()], **QUIET) as bench:
+    async with mirror_of_stores([stores[0], MemoryStore()], **QUIET) as bench:
         await afr_of(bench).accept("b1")
         lose_power(bench, 1)
 
@@ -49,7 +49,7 @@ async def test_a_child_that_was_accepted_is_known_after_a_loss_of_power() -> Non
 
 async def test_what_copies_that_all_lost_power_differ_in_is_found_and_healed() -> None:
     """Names, bytes, sizes, modes and xattrs that one disk had got to and the other had not; no mark speaks of them."""
-    async with reopened([MemoryStore(), MemoryStore()], **QUIET) as bench:
+    async with mirror_of_stores([MemoryStore(), MemoryStore()], **QUIET) as bench:
         for name in ("bytes", "size", "mode", "xattr", "same"):
             await bench.write(name, b"12345678")
             for child in (0, 1):
@@ -81,7 +81,7 @@ async def test_what_copies_that_all_lost_power_differ_in_is_found_and_healed() -
 
 
 async def test_a_suspect_that_blames_a_stale_copy_owes_to_the_good_one_all_the_same() -> None:
-    async with reopened([MemoryStore(), MemoryStore(), MemoryStore()], **QUIET) as bench:
+    async with mirror_of_stores([MemoryStore(), MemoryStore(), MemoryStore()], **QUIET) as bench:
         await bench.write("lost", b"text")
         for child in (0, 1):  # the third has missed something, and both say so
             await blame(bench, child, ROOT_GFID, 2, 1, 0, 1)
@@ -98,7 +98,7 @@ async def test_a_suspect_that_blames_a_stale_copy_owes_to_the_good_one_all_the_s
 
 
 async def test_a_suspect_that_knows_better_of_contents_knows_no_better_of_attributes() -> None:
-    async with reopened([MemoryStore(), MemoryStore()], **QUIET) as bench:
+    async with mirror_of_stores([MemoryStore(), MemoryStore()], **QUIET) as bench:
         await bench.write("f", b"text")
         gfid = (await bench.find("f")).gfid
         await blame(bench, 0, gfid, 1, 1, 0, 0)
@@ -136,7 +136,7 @@ async def test_blame_of_a_copy_that_was_healed_does_not_come_back_with_a_loss_of
     change: Callable[[Bench], Awaitable[None]],
 ) -> None:
     """It would stand against the blame for what the brick that lost its power has missed: split-brain."""
-    async with reopened([MemoryStore(), MemoryStore()], **QUIET) as bench:
+    async with mirror_of_stores([MemoryStore(), MemoryStore()], **QUIET) as bench:
         await bench.write("f", b"text")
         for child in (0, 1):
             await pin(bench, child, ROOT_GFID, is_dir=True)
@@ -159,7 +159,7 @@ async def test_blame_of_a_copy_that_was_healed_does_not_come_back_with_a_loss_of
 
 async def test_names_and_attributes_are_on_the_disk_that_was_healed_before_it_is_absolved() -> None:
     """Nothing that was fsynced where it was made may be undone by the copy that it was healed to."""
-    async with reopened([MemoryStore(), MemoryStore()], **QUIET) as bench:
+    async with mirror_of_stores([MemoryStore(), MemoryStore()], **QUIET) as bench:
         await bench.write("f", b"text")
         await bench.write("gone", b"")
         gfid = (await bench.find("f")).gfid
@@ -289,7 +289,7 @@ async def test_a_suspect_below_a_unify_that_is_away_is_not_trusted_with_the_othe
 
 async def test_copies_that_differ_are_healed_though_another_copy_is_missing() -> None:
     """A file, and one in a directory that is missing as a whole."""
-    async with reopened([MemoryStore(), MemoryStore(), MemoryStore()], **QUIET) as bench:
+    async with mirror_of_stores([MemoryStore(), MemoryStore(), MemoryStore()], **QUIET) as bench:
         for child in range(3):
             await pin(bench, child, ROOT_GFID, is_dir=True)
         inside = await bench.mkdir("d")
@@ -316,7 +316,7 @@ async def test_copies_that_differ_are_healed_though_another_copy_is_missing() ->
 
 async def test_what_good_copies_differ_in_is_in_doubt_though_a_mark_speaks_of_a_third() -> None:
     """The first has missed something of everything, and the second says so; of the third nobody says anything."""
-    async with reopened([MemoryStore(), MemoryStore(), MemoryStore()], **QUIET) as bench:
+    async with mirror_of_stores([MemoryStore(), MemoryStore(), MemoryStore()], **QUIET) as bench:
         await bench.write("f", b"12345678")
         gfid = (await bench.find("f")).gfid
         for child, its in ((1, b"one......number1"), (2, b"another..number2")):
@@ -342,7 +342,7 @@ async def test_what_good_copies_differ_in_is_in_doubt_though_a_mark_speaks_of_a_
 
 async def test_symlinks_and_devices_that_are_not_the_same_are_told() -> None:
     """No fop can mend them: which one is right, a person decides."""
-    async with reopened([MemoryStore(), MemoryStore()], **QUIET) as bench:
+    async with mirror_of_stores([MemoryStore(), MemoryStore()], **QUIET) as bench:
         link = await bench.top.symlink(bench.requesting(), b"here", await bench.loc("link"), 0)
         device = await bench.top.mknod(bench.requesting(), await bench.loc("device"), 0o020600, 1, 0)
         for child in (0, 1):

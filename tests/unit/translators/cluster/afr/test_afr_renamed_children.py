@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.cluster.bench import Bench, Switch, afr_of
-from tests.support.cluster.identity_bench import mirror, used
+from tests.support.cluster.identity_bench import mirror_of_stores, used
 from volgraph.graph import Graph
 from volgraph.translators import Afr, Memory
 
@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 async def test_an_old_copy_is_not_read_under_its_new_name() -> None:
     stores = await used(3)
-    async with mirror(stores, off=[2]) as bench:
+    async with mirror_of_stores(stores, off=[2]) as bench:
         await bench.write("d/f", b"newer!!!")
     switches = [
         Switch(name, (Memory(f"m{number}", store=stores[number]),))

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, mirror
-from tests.support.cluster.identity_bench import mirror as reopened
+from tests.support.cluster.identity_bench import mirror_of_stores
 from volgraph.graph import ROOT_GFID, Graph, Loc, NewAttributes, fail, link
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.healing.resolving import Policy
@@ -181,7 +181,7 @@ async def test_no_stand_in_answers_a_rename_a_link_or_a_create() -> None:
 @asynccontextmanager
 async def opened(stores: list[MemoryStore], pattern: str, off: tuple[int, ...] = ()) -> AsyncIterator[Bench]:
     """The same disks, and perhaps another pattern."""
-    async with reopened(stores, off=off, replicate=pattern) as bench:
+    async with mirror_of_stores(stores, off=off, replicate=pattern) as bench:
         await bench.graph.heard_from_all(5)
         yield bench
 
