@@ -126,6 +126,7 @@ class Outliving(Translator):
         Starting is retried, because the previous successor may still hold the lock while it exits.
         """
         clock = self.seams.clock
+        had_no_disk = self._successor is not None and not self._successor.finds_a_disk()
         await clock.within(LOOK_SECONDS, back)  # the owner may only have closed one of its sockets
         last = clock.monotonic() + OWNER_SECONDS_MAX
         until, starts = clock.monotonic() + OWNER_SECONDS, 0
@@ -144,7 +145,7 @@ class Outliving(Translator):
         reason = f"the program that had the disks has ended, and no other one lets this one in ({why})"
         self.rise(ChildDown(self, f"{reason}: open the volume again"))
         back.resolve(None)
-        if self._successor is not None and not self._successor.finds_a_disk():
+        if self._successor is not None and (had_no_disk or not self._successor.finds_a_disk()):
             await self._wait_for_disks()
 
     async def _wait_for_disks(self) -> None:

@@ -121,3 +121,22 @@ async def test_a_call_that_waits_for_an_owner_ends_with_the_volume(monkeypatch: 
             await anyio.wait_all_tasks_blocked()
     with pytest.raises(OSError, match="closed while it waited"):
         coming.result()
+
+
+@on_the_virtual_clock
+async def test_a_disk_that_returns_just_as_the_volume_goes_down_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    node, starts_with_a_disk = attached(), []
+
+    class Successor:
+        def finds_a_disk(self) -> bool:
+            return "open the volume again" in node.down_reason
+
+        def start(self) -> bool:
+            starts_with_a_disk.append(self.finds_a_disk())
+            return False
+
+    node._successor = Successor()
+    async with Graph(node):
+        node.notify(ChildDown(node.client))
+        await anyio.sleep(outliving.OWNER_SECONDS_MAX + 10 * outliving.DISK_SECONDS)
+    assert any(starts_with_a_disk)
