@@ -79,11 +79,11 @@ jobs:
     name: make ${{ matrix.target }}
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        target: [soak, newest]
+        target: [newest] # `make soak` takes longer than a job may
     steps:
       - uses: actions/checkout@v4
         with:
